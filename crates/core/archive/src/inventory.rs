@@ -26,6 +26,14 @@ pub struct Claim {
     pub lineage: Lineage,
     /// Unix time in milliseconds.
     pub time_ms: u64,
+    /// The longest time between two looks for new records by any writer of the timeline, in
+    /// milliseconds. It tells later claimants how long to wait for an objection.
+    pub poll_ms: u64,
+}
+
+impl Claim {
+    /// The shortest poll interval. It also applies to a timeline that does not state one.
+    pub(crate) const MIN_POLL_MS: u64 = 2000;
 }
 
 /// A cluster's statement that it has taken the place of one that no longer runs.

@@ -158,11 +158,12 @@ pub fn parse_object(timeline: Timeline, name: &str, size: u64) -> Option<Object>
 pub fn record(record: &Record) -> String {
     let name = match *record {
         Record::Claim(claim) => format!(
-            "{}_claim_{}-{}-{}",
+            "{}_claim_{}-{}-{}{}",
             timeline(claim.timeline),
             point(claim.point, claim.term_hash),
             claim.lineage,
             compact_time(claim.time_ms),
+            poll_suffix(claim.poll_ms),
         ),
         Record::Succession(Succession { successor, predecessor, position, is_same_history }) => {
             let verb = if is_same_history { "continues" } else { "replaces" };
@@ -178,6 +179,10 @@ pub fn record(record: &Record) -> String {
         Record::SnapshotRequest(nonce) => format!("request_snapshot_{nonce:08x}"),
     };
     format!("{CONTROL}/{name}")
+}
+
+fn poll_suffix(poll_ms: u64) -> String {
+    if poll_ms == Claim::MIN_POLL_MS { String::new() } else { format!("-poll{poll_ms}") }
 }
 
 /// Parses the file name of a record.
@@ -216,9 +221,13 @@ fn parse_claim(timeline: &str, details: &str) -> Option<Claim> {
     let (point, term_hash) = parse_point(&mut fields)?;
     let lineage = Lineage(parse_hex(fields.next()?)?);
     let time_ms = parse_time(fields.next()?)?;
+    let poll_ms = match fields.next() {
+        Some(field) => field.strip_prefix("poll")?.parse().ok()?,
+        None => Claim::MIN_POLL_MS,
+    };
 
     let timeline = parse_timeline(timeline)?;
-    Some(Claim { timeline, point, term_hash, lineage, time_ms })
+    Some(Claim { timeline, point, term_hash, lineage, time_ms, poll_ms })
 }
 
 /// Parses `latest`, a revision, or an RFC 3339 time.

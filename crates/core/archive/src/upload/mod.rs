@@ -23,7 +23,7 @@ use crate::format::Invalid;
 use crate::{Error, Kind, Now, Object, Period, Record, TimeRange, Timeline};
 use api::{ClusterId, Term};
 use buffer::{Buffer, TimedDelta};
-use ownership::{Ownership, poll_ms};
+use ownership::Ownership;
 use retention::Uptime;
 use std::collections::{BTreeMap, BTreeSet};
 use store::capture::{Delta, Point};
@@ -401,7 +401,9 @@ impl Uploader {
         if self.schedule.take_due(TaskKind::List, now, self.config.interval_ms) {
             return Some(Task::List(self.begin_listing(now)));
         }
-        if self.is_leader && self.schedule.take_due(TaskKind::Poll, now, poll_ms(&self.config)) {
+
+        let poll_ms = self.ownership.poll_ms(&self.config);
+        if self.is_leader && self.schedule.take_due(TaskKind::Poll, now, poll_ms) {
             return Some(Task::Poll);
         }
         None
@@ -714,8 +716,13 @@ impl Uploader {
     fn update_ownership(&mut self, now: Now, listing: &Listing) {
         let old_proven = self.ownership.proven();
         let old_status = self.ownership.status().clone();
+        let old_poll_ms = self.ownership.poll_ms(&self.config);
         let missing_records =
             self.ownership.update(now, &self.config, listing, &self.buffer, self.is_leader);
+
+        if self.ownership.poll_ms(&self.config) < old_poll_ms {
+            self.schedule.hurry(TaskKind::Poll);
+        }
 
         // Only the leader adds records.
         if self.is_leader {

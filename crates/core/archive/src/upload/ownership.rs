@@ -20,23 +20,28 @@ use store::capture::Point;
 
 /// Upload intervals between two looks for new records. Each costs as much as an upload.
 const POLL_INTERVALS: u64 = 3;
-/// Minimum time between two looks for new records, in milliseconds.
-const MIN_POLL_MS: u64 = 2000;
-/// Maximum time between two looks for new records, in milliseconds. The default interval reaches
-/// it, so a claimant with the defaults waits long enough for an owner with any flags.
+/// Maximum time between two looks for new records, in milliseconds.
 const MAX_POLL_MS: u64 = 30_000;
 /// Time that an owner is given to store an objection, in milliseconds.
 const OBJECTION_MS: u64 = 2000;
 
-/// Returns the interval at which a leader looks for new records, in milliseconds.
-pub(super) fn poll_ms(config: &Config) -> u64 {
-    config.interval_ms.saturating_mul(POLL_INTERVALS).clamp(MIN_POLL_MS, MAX_POLL_MS)
+/// Returns the poll interval that the flags ask for, in milliseconds.
+fn configured_poll_ms(config: &Config) -> u64 {
+    config.interval_ms.saturating_mul(POLL_INTERVALS).clamp(Claim::MIN_POLL_MS, MAX_POLL_MS)
 }
 
-/// Returns how long a claimant waits for an objection, in milliseconds. A later one still keeps it
-/// from superseding the objector, but an operator must then choose between the two.
-fn probation_ms(config: &Config) -> u64 {
-    2 * poll_ms(config) + OBJECTION_MS
+/// Returns the poll interval that the writers of `timeline` must keep, in milliseconds.
+fn promised_poll_ms(timeline: Timeline, inventory: &Inventory) -> u64 {
+    let stated_ms = inventory.claim(timeline).map_or(0, |claim| claim.poll_ms);
+    stated_ms.clamp(Claim::MIN_POLL_MS, MAX_POLL_MS)
+}
+
+/// Returns how long the claimant of `own` waits for an objection, in milliseconds. A later one
+/// still keeps it from superseding the objector, but an operator must then choose between the two.
+fn probation_ms(own: Timeline, inventory: &Inventory) -> u64 {
+    let others = inventory.timelines().into_iter().filter(|other| *other != own);
+    let slowest_ms = others.map(|other| promised_poll_ms(other, inventory)).max();
+    2 * slowest_ms.unwrap_or(0) + OBJECTION_MS
 }
 
 /// Whether a restore would find a cluster's backup.
@@ -90,6 +95,8 @@ pub(super) struct Ownership {
     abandoned: Option<Timeline>,
     /// The result of the first linearizable read. Later changes are live.
     first_read: Option<Point>,
+    /// The poll interval in the claim of `timeline`, in milliseconds.
+    promised_poll_ms: u64,
 }
 
 impl Ownership {
@@ -103,6 +110,7 @@ impl Ownership {
             found_ms: None,
             abandoned: None,
             first_read: None,
+            promised_poll_ms: Claim::MIN_POLL_MS,
         }
     }
 
@@ -126,6 +134,12 @@ impl Ownership {
 
     pub fn status(&self) -> &OwnershipStatus {
         &self.status
+    }
+
+    /// Returns the interval at which a leader looks for new records, in milliseconds. Claimants
+    /// rely on the one in the claim, so other flags can only shorten it.
+    pub fn poll_ms(&self, config: &Config) -> u64 {
+        configured_poll_ms(config).min(self.promised_poll_ms)
     }
 
     /// Starts the wait for objections again, because an outage may have kept one from being made.
@@ -152,6 +166,7 @@ impl Ownership {
             return vec![self.claim(now, &history)];
         };
         let found_ms = *self.found_ms.get_or_insert(now.monotonic_ms);
+        self.promised_poll_ms = promised_poll_ms(timeline, &listing.inventory);
 
         if history.is_silenced(timeline, &roles) {
             self.status = OwnershipStatus::Silenced;
@@ -170,7 +185,8 @@ impl Ownership {
 
         // Only a listing that began after the probation shows all objections that came in time.
         let is_alone = roles.keys().all(|other| *other == timeline);
-        let has_waited = listing.started.monotonic_ms >= found_ms + probation_ms(config);
+        let wait_ms = probation_ms(timeline, &listing.inventory);
+        let has_waited = listing.started.monotonic_ms >= found_ms + wait_ms;
         let is_pending = roles.get(&timeline) == Some(&Role::Pending);
         let mut must_wait = is_pending && !is_alone && !has_waited;
         if failpoint::mutant!("backupCopyDoesNotWait") {
@@ -261,6 +277,7 @@ impl Ownership {
             term_hash: history.listing.provenance.history.term_hash(point.term),
             lineage: history.lineage(),
             time_ms: now.unix_ms,
+            poll_ms: configured_poll_ms(history.config),
         })
     }
 }

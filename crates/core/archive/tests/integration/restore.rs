@@ -21,7 +21,14 @@ fn choose(store: &Arc<SimStore>, target: Target, timeline: &str) -> Result<u64, 
 
 fn claim(timeline: Timeline) -> Record {
     let point = snapshot(timeline, 20).end;
-    Record::Claim(Claim { timeline, point, term_hash: 0, lineage: Lineage::UNKNOWN, time_ms: 20 })
+    Record::Claim(Claim {
+        timeline,
+        point,
+        term_hash: 0,
+        lineage: Lineage::UNKNOWN,
+        time_ms: 20,
+        poll_ms: 2000,
+    })
 }
 
 #[test]

@@ -302,3 +302,18 @@ fn change_file_emptied_during_a_restart_is_found_by_the_first_listing() {
     cluster.run(30);
     assert_eq!(cluster.catalog().snapshots().count(), 2);
 }
+
+#[test]
+fn claimant_with_a_short_interval_waits_for_the_poll_of_the_owner() {
+    let mut cluster = Cluster { term: FIRST_TERM, ..Cluster::default() };
+    let slow = Config { interval_ms: 10_000, ..config(7) };
+    cluster.members.insert(0, Uploader::new(slow, cluster.at().0, None));
+    cluster.run(60);
+
+    cluster.reboot();
+    cluster.run(55);
+    assert_eq!(cluster.roles(), [Role::Current, Role::Pending]);
+
+    cluster.run(60);
+    assert_ne!(cluster.roles()[1], Role::Pending);
+}
