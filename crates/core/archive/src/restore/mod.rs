@@ -204,6 +204,7 @@ impl Backup {
 
         // Look for the target in each history.
         let mut found = Vec::new();
+        let mut successor_start = None;
         let mut first_doubt = None;
         for (index, Candidate { timeline, catalog }) in
             candidates[..search_count].iter().enumerate()
@@ -212,11 +213,12 @@ impl Backup {
                 Located::At(point, time_ms) => {
                     // A recovered cluster may begin with the revision at which the old one ended.
                     let is_end_of_predecessor = matches!(request.target, Target::Revision(_))
-                        && !found.is_empty()
+                        && successor_start == Some(point.revision)
                         && catalog.tip().is_some_and(|tip| tip.end.revision == point.revision);
                     if !is_end_of_predecessor {
                         found.push(Found { index, point, time_ms });
                     }
+                    successor_start = self.first_claimed(catalog).map(|start| start.revision);
                 }
                 Located::Outside => {}
                 Located::Unclear(reason) => {
@@ -248,6 +250,12 @@ impl Backup {
         };
         remove_unusable(&mut candidates, &unusable);
         Err(self.unrestorable(&cause, candidates, request))
+    }
+
+    /// Returns the state in which the history in `catalog` claimed its oldest timeline.
+    fn first_claimed(&self, catalog: &Catalog) -> Option<Point> {
+        let oldest = catalog.objects.iter().map(|object| object.timeline).min()?;
+        self.inventory.claim(oldest).map(|claim| claim.point)
     }
 
     /// Returns the timelines that a restore may use, newest first: the one that `name` selects, or

@@ -4,7 +4,7 @@ use super::{snapshot, timeline};
 use api::{ClusterId, Lineage, Revision};
 use archive::format::{self, ReadKeys, WriteKeys};
 use archive::restore::{Backup, Observer, Request, Target};
-use archive::{Claim, Error, Kind, Link, Object, Record, SimStore, Timeline, names};
+use archive::{Claim, Error, Kind, Link, Object, Record, SimStore, Succession, Timeline, names};
 use std::sync::Arc;
 use store::capture::{Delta, Point};
 
@@ -76,4 +76,24 @@ fn revision_means_the_state_in_which_it_was_created() {
 
     assert_eq!(choose(&store, Target::Revision(Revision(10)), "").unwrap(), 10);
     assert_eq!(choose(&store, Target::Revision(Revision(11)), "").unwrap(), 12);
+}
+
+#[test]
+fn last_revision_of_a_predecessor_is_ambiguous_unless_the_successor_began_there() {
+    // The successor begins at revision 20.
+    for (end, is_ambiguous) in [(20, false), (30, true)] {
+        let store = Arc::new(SimStore::default());
+        let predecessor = timeline(1);
+        let successor = timeline(2);
+        store.write(&names::object(&snapshot(predecessor, end)), Some(vec![0]));
+        store.write(&names::object(&snapshot(successor, end)), Some(vec![0]));
+
+        let succession =
+            Succession { successor, predecessor, position: end, is_same_history: false };
+        claim(successor).put(&*store).unwrap();
+        Record::Succession(succession).put(&*store).unwrap();
+
+        let result = choose(&store, Target::Revision(Revision(end as i64)), "");
+        assert_eq!(result.is_err(), is_ambiguous, "{result:?}");
+    }
 }
