@@ -48,10 +48,6 @@ impl Buffer {
         self.start() + self.deltas.len() as u64
     }
 
-    pub fn is_half_full(&self) -> bool {
-        self.exceeds_one_part_in(2)
-    }
-
     /// Returns whether more than `1 / parts` of the capacity is in use.
     pub fn exceeds_one_part_in(&self, parts: usize) -> bool {
         self.bytes > self.max_bytes / parts

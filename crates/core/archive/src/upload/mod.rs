@@ -464,7 +464,7 @@ impl Uploader {
         // Changes after a gap make a restore of the latest state fail until the next snapshot, so
         // they wait for it if there is room. Followers may be able to close the gap.
         let may_upload = if self.is_leader {
-            self.chain_reaches_buffer() || self.buffer.is_half_full()
+            self.chain_reaches_buffer() || self.buffer.exceeds_one_part_in(2)
         } else {
             self.stored.has_base()
         };
