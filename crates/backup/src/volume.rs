@@ -30,7 +30,8 @@ impl Volume {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if directory.starts_with(&*known) && !current.starts_with(&*known) {
             return Err(Error::Store(format!(
-                "the backup volume is no longer mounted at {}; mount it, or change --backup-url",
+                "the backup volume is no longer mounted at {}; mount it, or if it is gone on \
+                 purpose, delete member/backup.timeline in the data directory and restart",
                 known.display()
             )));
         }

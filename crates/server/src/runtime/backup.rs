@@ -18,8 +18,10 @@ use backup::{Repository, Volume};
 use disk::RealDisk;
 use member::timeline::{Event, Kind};
 use member::{Call, InitialCluster, Input, Layout, Principal, Provenance, Request};
+use parking_lot::Mutex;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -43,11 +45,13 @@ pub fn start(
     }
 
     let layout = Layout::new(&config.data_path(), None);
+    let volume = load_volume(&layout);
     let host = LocalMember {
         id: identity.member_id,
         shared: shared.clone(),
         inbox: inbox.clone(),
-        volume: load_volume(&layout),
+        saved_mount_point: Mutex::new(volume.mount_point()),
+        volume,
         layout,
         clock: Clock::start(),
         reported_overflows: AtomicU64::new(0),
@@ -81,6 +85,7 @@ struct LocalMember {
     inbox: Inbox,
     layout: Layout,
     volume: Volume,
+    saved_mount_point: Mutex<PathBuf>,
     clock: Clock,
     reported_overflows: AtomicU64,
 }
@@ -130,13 +135,23 @@ impl LocalMember {
         names::parse_timeline(timeline)
     }
 
+    /// Saves the mount point if it has changed, even if this member has no timeline yet.
+    fn save_new_mount_point(&self) {
+        let is_saved = *self.saved_mount_point.lock() == self.volume.mount_point();
+        if !is_saved {
+            self.save_timeline(&self.load_timeline().map(names::timeline).unwrap_or_default());
+        }
+    }
+
     fn save_timeline(&self, timeline: &str) {
         let path = self.layout.backup_timeline();
         let location = self.location().unwrap_or_default();
-        let text = format!("{timeline}\n{location}\n{}\n", self.volume.mount_point().display());
+        let mount_point = self.volume.mount_point();
+        let text = format!("{timeline}\n{location}\n{}\n", mount_point.display());
+        *self.saved_mount_point.lock() = mount_point;
 
-        // Without the file, a restart only starts a new timeline.
-        if let Err(error) = std::fs::write(&path, text) {
+        // Without the file, a restart starts a new timeline and accepts any volume.
+        if let Err(error) = RealDisk::shared().write_atomically(&path, text.as_bytes()) {
             warn!(path = %path.display(), %error, "failed to save the name of the backup timeline");
         }
     }
@@ -226,6 +241,8 @@ impl Host for LocalMember {
     }
 
     fn set_status(&self, status: Status) {
+        self.save_new_mount_point();
+
         let reported = self.reported_overflows.swap(status.overflows, Ordering::Relaxed);
         if status.overflows > reported {
             metrics::Limit::BackupBuffer.report();
