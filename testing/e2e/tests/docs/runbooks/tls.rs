@@ -252,7 +252,7 @@ fn hardened_cluster_is_restored_and_upgraded() {
 fn hardened_cluster_is_restored_from_continuous_backup() {
     oxetcd_e2e::long_test!();
     on_machines(|| {
-        let mut env = hardened_cluster("ETCD_BACKUP_URL=file:///backup\n");
+        let mut env = hardened_cluster("ETCD_BACKUP_URL=file:///backup\nETCD_BACKUP_INTERVAL=1s\n");
         env.etcdctl("backup snapshot file:///backup");
         for n in 0..3 {
             env.lose_disk(n);
