@@ -54,6 +54,9 @@ const FIRST_CHECK_MS: u64 = 60_000;
 const PRUNE_INTERVAL_MS: u64 = 3_600_000;
 /// Maximum number of upload intervals between two attempts to upload a snapshot.
 const MAX_SNAPSHOT_BACKOFF: u64 = 64;
+/// Maximum time between two such attempts, in milliseconds. The alert `EtcdBackupFailing` needs a
+/// failure every five minutes.
+const MAX_SNAPSHOT_BACKOFF_MS: u64 = 64_000;
 /// Stored bytes of changes that never cause an early snapshot, because they replay in seconds.
 const MIN_REPLAY_BYTES: u64 = 256 << 20;
 /// Minimum time between two reports of failures, in milliseconds.
@@ -620,7 +623,8 @@ impl Uploader {
             }
             TaskKind::Changes => self.schedule.delay(kind, now, interval_ms),
             TaskKind::Snapshot => {
-                self.schedule.delay(kind, now, interval_ms.saturating_mul(self.snapshot_backoff));
+                let backoff_ms = interval_ms.saturating_mul(self.snapshot_backoff);
+                self.schedule.delay(kind, now, backoff_ms.min(MAX_SNAPSHOT_BACKOFF_MS));
                 self.snapshot_backoff = (self.snapshot_backoff * 2).min(MAX_SNAPSHOT_BACKOFF);
                 self.is_snapshot_wanted = true;
             }
