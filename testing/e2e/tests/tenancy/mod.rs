@@ -1,5 +1,6 @@
 //! The features for clusters that several tenants share: limits and the audit log.
 
+mod all_features;
 mod audit;
 mod limits;
 
