@@ -2,7 +2,7 @@
 
 mod auth;
 
-pub use auth::{root, user_name};
+pub use auth::{named, root, user_name};
 
 use crate::model::{Model, has_duplicate_key};
 use crate::rng::Rng;

@@ -56,6 +56,15 @@ fn clusters_recover_from_operator_procedures() {
 }
 
 #[test]
+fn hostile_tenant_harms_only_itself() {
+    for seed in 0..2 {
+        if let Err(error) = cluster::tenants::run(seed, false) {
+            panic!("seed {seed} failed: {error}\nreplay: sim --tenants --seeds {seed} --verbose");
+        }
+    }
+}
+
+#[test]
 fn restores_are_right_or_refuse() {
     // These end a timeline, or claim one, in a term without a request.
     let idle_terms = [285, 444, 630];

@@ -75,6 +75,10 @@ impl Context<'_> {
     /// voter may, because the cluster does not depend on a learner. A member that has yet to apply
     /// its own addition is neither.
     pub fn may_raise_nospace(&self) -> bool {
+        if failpoint::mutant!("learnerRaisesNospace") {
+            return true;
+        }
+
         self.applied.conf_state().voters.contains(&self.member_id)
     }
 

@@ -158,6 +158,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("replicaReadsLocally", "a replica serves linearizable reads without asking the leader"),
     ("replicaDropsWrites", "a replica does not forward proposals"),
     ("replicaKeepsSilentLeader", "a partitioned replica keeps reporting a leader"),
+    ("fullTenantIgnored", "autopilot does not compact for a tenant that is full"),
+    ("learnerRaisesNospace", "a replica with a smaller quota stops the writes of the cluster"),
     ("minVotersIgnored", "autopilot removes a dead voter from a cluster of the minimum size"),
     ("auditOmitsLateWrites", "a write that is applied after its request has failed is not audited"),
     ("strayMessageTaken", "a member accepts a message addressed to another member"),

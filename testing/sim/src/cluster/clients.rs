@@ -349,6 +349,10 @@ impl World {
         self.trace.mix_debug(&(id, &result));
         self.log_event(|| format!("{node:x}: response {id}: {result:?}"));
 
+        if self.plan.tenants {
+            self.on_tenant_response(id, &pending, &result)?;
+        }
+
         let check_result = match self.rejected_at_admission(node, &pending, &result) {
             Ok(true) => Ok(()),
             Ok(false) => match &pending.kind {

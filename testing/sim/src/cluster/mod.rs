@@ -14,6 +14,7 @@
 //! | `joiners` | lost disks, `--join`, and the membership changes of autopilot |
 //! | `replicas` | the rules of read replicas |
 //! | `priorities` | the rules of leader priority, and a preferred member that keeps failing |
+//! | `tenants` | a hostile tenant and an innocent one, with all features enabled |
 //! | `history` | the committed log and the model state after each entry |
 //! | `shadow_wal` | the expected contents of each member's WAL |
 //! | `checks` | safety invariants |
@@ -46,6 +47,7 @@ mod replicas;
 mod repro;
 mod scenarios;
 mod shadow_wal;
+pub mod tenants;
 mod world;
 
 pub(crate) use checks::permissions;

@@ -15,6 +15,7 @@ use super::plan::Plan;
 use super::priorities::{PriorityTransfer, StepDown, priority};
 use super::readers::Readers;
 use super::shadow_wal::ShadowWal;
+use super::tenants;
 use crate::model::{MAX_LEARNERS, MIN_LEASE_TTL};
 use crate::ops::{REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use crate::rng::Rng;
@@ -22,6 +23,7 @@ use crate::streams::Streams;
 use api::{ClusterId, MemberId, Term};
 use disk::{SimDisk, SimOptions};
 use member::fair::{Class, Flow};
+use member::limits::{Limiter, Permit};
 use member::{
     ApplyJob, BootConfig, Config, Fatal, FlushJob, InitialCluster, InitialMember, JobKind, Member,
     Output, Policy, Tuning, WalTask, WalWriter,
@@ -93,6 +95,9 @@ pub struct Process {
     /// The job that the apply thread is working on.
     pub apply_job: Option<Box<ApplyJob>>,
     pub tokens: TokenChecker,
+    pub limiter: Limiter,
+    /// The permits of the tenants' pending calls, by call ID.
+    pub permits: BTreeMap<u64, Permit>,
     pub flush_job: Option<Box<FlushJob>>,
     /// The kind of the backend job in progress.
     pub job_kind: Option<JobKind>,
@@ -262,6 +267,8 @@ impl Node {
             is_writing_wal: false,
             apply_job: None,
             tokens: TokenChecker::new(),
+            limiter: tenants::limiter(),
+            permits: BTreeMap::new(),
             flush_job: None,
             job_kind: None,
             db_snapshots: Vec::new(),
@@ -319,7 +326,7 @@ impl Node {
                 ..wal::WalOptions::default()
             },
             store: crate::files::with_checkpoint(
-                store_options(plan),
+                store::Options { quota_bytes: self.quota_bytes(plan), ..store_options(plan) },
                 self.id as usize % 60 + plan.compaction_batch,
             ),
             member: self.member_config(rng, plan),
@@ -335,8 +342,12 @@ impl Node {
         }
     }
 
+    fn quota_bytes(&self, plan: &Plan) -> i64 {
+        if plan.tenants && self.is_replica { tenants::REPLICA_QUOTA_BYTES } else { plan.quota }
+    }
+
     fn member_config(&self, rng: &mut Rng, plan: &Plan) -> Config {
-        let has_autopilot = plan.self_healing || plan.self_managed;
+        let has_autopilot = plan.self_healing || plan.self_managed || plan.tenants;
         let autopilot = has_autopilot.then(|| member::Autopilot {
             min_history_ms: super::checks::upkeep::MIN_HISTORY_MS,
             remove_dead_after_ms: plan.self_managed.then_some(super::joiners::REMOVE_DEAD_AFTER_MS),
@@ -363,7 +374,7 @@ impl Node {
             max_wals: 2,
             max_request_bytes: REQUEST_BYTES_MAX,
             max_txn_ops: TXN_OPS_MAX,
-            quota_bytes: plan.quota,
+            quota_bytes: self.quota_bytes(plan),
             auto_compaction: (plan.auto_compaction_ms > 0)
                 .then_some(Policy::Periodic { period_ms: plan.auto_compaction_ms }),
             compaction_batch: plan.compaction_batch,
@@ -380,6 +391,7 @@ impl Node {
                 is_peer_port_restricted: true,
                 pipelines_alone: plan.pipelines_alone,
                 max_log_bytes: plan.log_bytes,
+                max_index_bytes: if plan.tenants { tenants::INDEX_BYTES } else { usize::MAX },
                 stall_bytes,
                 stall_entries,
                 snapshot_bytes: 64 << 10,

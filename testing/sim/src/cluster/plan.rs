@@ -167,6 +167,8 @@ pub struct Plan {
     pub priorities: bool,
     /// See [`Plan::fail_preferred_member`].
     pub leader_fault: Option<LeaderFault>,
+    /// Whether two tenants with limits replace the random clients. Enables autopilot and backups.
+    pub tenants: bool,
 }
 
 impl Plan {
@@ -243,6 +245,7 @@ impl Plan {
             replicas: false,
             priorities: false,
             leader_fault: None,
+            tenants: false,
         };
 
         plan.draw_newer_options(&mut extra_rng);

@@ -73,7 +73,7 @@ fn baseline(plan: &mut Plan) {
     plan.release_delay_ms = 500;
 }
 
-fn with_faults(plan: &mut Plan, faults: &[Fault]) {
+pub(super) fn with_faults(plan: &mut Plan, faults: &[Fault]) {
     baseline(plan);
     plan.faults = faults.to_vec();
 }

@@ -16,6 +16,7 @@ use super::node::{Effects, Input, Node, Process, Responder, initial_member, peer
 use super::plan::{LeaderFault, Plan};
 use super::priorities::PriorityChecker;
 use super::queue::Queue;
+use super::tenants::Tenants;
 use super::{Report, Trace};
 use crate::ops::TXN_OPS_MAX;
 use crate::rng::Rng;
@@ -130,6 +131,7 @@ pub struct World {
     /// The learners whose promotion the operator has requested.
     pub(super) requested_promotions: BTreeSet<u64>,
     pub(super) backups: Backups,
+    pub(super) tenants: Tenants,
     pub(super) history: History,
     pub(super) raft_checker: RaftChecker,
     pub(super) priority_checker: PriorityChecker,
@@ -161,6 +163,7 @@ impl World {
         // Without page checksums to detect it, a member with damaged data would upload that data.
         plan.backups =
             seed % 3 == 1 && !plan.self_healing && !plan.faults.contains(&super::Fault::Rot);
+        plan.backups |= plan.tenants;
 
         let net = Net::new(&plan);
         let lease_checker = LeaseChecker::new(plan.drift_ppm);
@@ -176,6 +179,7 @@ impl World {
             joiners: Joiners::default(),
             requested_promotions: BTreeSet::new(),
             backups: Backups::new(seed),
+            tenants: Tenants::default(),
             history: History::default(),
             raft_checker: RaftChecker::default(),
             priority_checker: PriorityChecker::default(),
@@ -315,7 +319,7 @@ impl World {
             Event::Restart(id, _) if self.joiners.lost.contains(&id) => Ok(()),
             Event::Restart(id, crash) => self.restart(id, crash),
 
-            Event::ClientRequest if self.liveness_phase => Ok(()),
+            Event::ClientRequest if self.liveness_phase || self.plan.tenants => Ok(()),
             Event::ClientRequest => {
                 let pause = self.rng.below(2 * self.plan.request_every_us);
                 self.queue.schedule(pause, Event::ClientRequest);
@@ -330,6 +334,7 @@ impl World {
             Event::Joiners => self.run_joiners(),
             Event::JoinReplica => self.join_replica(),
             Event::Replace(id) => self.replace(id),
+            Event::Fault if self.plan.tenants && !self.history.newest().auth.enabled => Ok(()),
             Event::Fault => self.inject_fault(),
             Event::FailLeader(fault) => {
                 self.fail_leader(fault);

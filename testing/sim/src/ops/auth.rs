@@ -30,7 +30,12 @@ const INVALID_RANGES: [(&str, &str); 3] = [("", "k04"), ("k05", "k05"), ("k07", 
 
 /// Returns the root user, with credentials that are valid at every auth revision.
 pub fn root() -> Principal {
-    client(Ok(User { name: "root".into(), revision: None, login_revision: None }))
+    named("root")
+}
+
+/// Like [`root`], for any user.
+pub fn named(name: &str) -> Principal {
+    client(Ok(User { name: name.into(), revision: None, login_revision: None }))
 }
 
 fn client(user: Result<User, api::Error>) -> Principal {

@@ -367,6 +367,10 @@ impl<T> Member<T> {
     /// Records that a limit which counts history has refused a request. Autopilot compacts the
     /// present history once it is old enough.
     pub fn on_tenant_full(&mut self) {
+        if failpoint::mutant!("fullTenantIgnored") {
+            return;
+        }
+
         self.quota.tenant_full_at = Some(self.applied.revision());
     }
 

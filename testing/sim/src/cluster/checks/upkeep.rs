@@ -2,6 +2,7 @@
 
 use crate::cluster::node::Node;
 use crate::cluster::plan::Fault;
+use crate::cluster::tenants;
 use crate::cluster::world::World;
 use api::MemberId;
 use api::pb::etcdserverpb::AlarmType;
@@ -69,7 +70,9 @@ impl World {
         self.report.early_compactions += 1;
         let age_ms = (now_us - self.revision_times_us[revision as usize]) / 1000;
         // Allow for clock drift.
-        if age_ms < MIN_HISTORY_MS * 9 / 10 {
+        let min_age_ms =
+            if self.plan.tenants { tenants::MIN_AGE_MS } else { MIN_HISTORY_MS * 9 / 10 };
+        if age_ms < min_age_ms {
             return Err(format!("revision {revision} was compacted early after {age_ms} ms"));
         }
         Ok(())
