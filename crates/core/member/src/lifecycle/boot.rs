@@ -21,7 +21,6 @@ use crate::repair::{self, Admission, Rebuild, Restart, RestartCause, Start};
 use crate::requests::backpressure::Backpressure;
 use crate::requests::forward::Forwarder;
 use crate::requests::leases;
-use crate::storage::autocompact::StartRecord;
 use crate::storage::backend_writer::BackendWriter;
 use crate::storage::compaction;
 use crate::storage::disk_space::DiskSpace;
@@ -1091,14 +1090,6 @@ fn assemble<T>(
         .map_err(|e| Fatal::Config(format!("failed to start raft: {e}")))?;
 
     // Create the member's components.
-    let mut compaction = compaction::CompactionState::new(&config, boot.now_ms);
-    if let Some(compactor) = &mut compaction.auto {
-        let revision = applied.revision().0;
-        let start =
-            StartRecord { wall_ms: boot.wall_ms, lineage: provenance.history.lineage, revision };
-        compactor.resume(&*boot.disk, &layout.starts(), start);
-    }
-
     let wal_writer =
         WalWriter::new(wal, replay.hard_state, config.max_wals, boot.disk, layout.clone());
     let mut member = Member {
@@ -1131,7 +1122,7 @@ fn assemble<T>(
         applied,
         writer: BackendWriter::new(boot.now_ms),
         raft_snapshots: RaftSnapshots::new(snapshotter, snapshot.index, boot.now_ms),
-        compaction,
+        compaction: compaction::CompactionState::new(&config, boot.now_ms),
         space: DiskSpace::new(boot.wal.segment_bytes),
         quota: Default::default(),
         upkeep: crate::storage::upkeep::Upkeep::new(&config, boot.now_ms),

@@ -6,24 +6,15 @@
 //! If that fails or the revision is already compacted, the next sample retries. Followers also
 //! sample, so that a new leader has a history.
 //!
-//! Samples are kept in memory, so a member that restarts within every period would never compact.
-//! Each start therefore records its time and revision in a file. Until the samples span a period,
-//! the leader compacts to the revision of each recorded start once that is a period old.
-//!
 //! In revision mode, the store is compacted every 5 minutes to `current - retention`, if that is
 //! positive and has changed.
 
-use api::{Lineage, Revision};
-use disk::Disk;
-use serde::{Deserialize, Serialize};
+use api::Revision;
 use std::collections::VecDeque;
-use std::path::Path;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Interval between automatic compactions in revision mode (etcd `revInterval`).
 const REVISION_INTERVAL_MS: u64 = 5 * 60_000;
-/// Maximum size of the file of recent starts, in bytes. It holds about a dozen.
-const STARTS_BYTES_MAX: u64 = 64 << 10;
 
 /// The retention policy set by `--auto-compaction-mode` and `--auto-compaction-retention`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,30 +23,6 @@ pub enum Policy {
     Periodic { period_ms: u64 },
     /// Keep this many revisions.
     Revision { retention: i64 },
-}
-
-/// A start of the member: its Unix time, and the history and revision that the backend had.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct StartRecord {
-    pub wall_ms: u64,
-    pub lineage: Lineage,
-    pub revision: i64,
-}
-
-impl StartRecord {
-    /// Reads the starts before this one. A file that is unreadable, or that describes other data or
-    /// a later time, counts as empty, which only postpones compaction.
-    fn read_earlier(&self, disk: &dyn Disk, path: &Path) -> Vec<StartRecord> {
-        let bytes = disk.read(path, STARTS_BYTES_MAX).unwrap_or_default();
-        let starts: Vec<StartRecord> = serde_json::from_slice(&bytes).unwrap_or_default();
-
-        let is_earlier = |start: &StartRecord| {
-            start.lineage == self.lineage
-                && start.revision <= self.revision
-                && start.wall_ms <= self.wall_ms
-        };
-        if starts.iter().all(is_earlier) { starts } else { Vec::new() }
-    }
 }
 
 /// The automatic compactor of one member.
@@ -70,8 +37,6 @@ pub struct AutoCompactor {
     /// period.
     has_attempted: bool,
     samples: VecDeque<Revision>,
-    /// The revisions of earlier starts, each with the time at which it is a period old.
-    earlier_starts: VecDeque<(u64, Revision)>,
     compacted_revision: Revision,
 }
 
@@ -88,51 +53,13 @@ impl AutoCompactor {
             last_ms: now_ms,
             has_attempted: false,
             samples: VecDeque::new(),
-            earlier_starts: VecDeque::new(),
             compacted_revision: Revision(0),
-        }
-    }
-
-    /// In periodic mode, loads the earlier starts from `path` and adds `current` to that file. Call
-    /// it only during startup, because it waits for the disk.
-    pub(crate) fn resume(&mut self, disk: &dyn Disk, path: &Path, current: StartRecord) {
-        let Policy::Periodic { period_ms } = self.policy else { return };
-        let age_ms = |start: &StartRecord| current.wall_ms - start.wall_ms;
-
-        // Of the starts that are a period old, only the newest matters.
-        let mut starts = current.read_earlier(disk, path);
-        let newest_due = starts.iter().rposition(|start| age_ms(start) >= period_ms);
-        starts.drain(..newest_due.unwrap_or(0));
-
-        for start in &starts {
-            let due_ms = self.last_ms + period_ms.saturating_sub(age_ms(start));
-            self.earlier_starts.push_back((due_ms, Revision(start.revision)));
-        }
-
-        // An empty store has nothing to compact, and a crash loop must not grow the file.
-        let is_too_soon = starts.last().is_some_and(|last| age_ms(last) <= period_ms / 10);
-        if current.revision <= 1 || is_too_soon {
-            return;
-        }
-
-        starts.push(current);
-        let bytes = serde_json::to_vec(&starts).expect("integers can be serialized");
-        if let Err(error) = disk.write_atomically(path, &bytes) {
-            tracing::warn!(
-                path = %path.display(),
-                %error,
-                "failed to record this start; the next restart may postpone auto-compaction"
-            );
         }
     }
 
     /// Returns the revision to compact to, if a compaction is due. Call periodically, and report
     /// success with [`Self::compacted`].
     pub fn poll(&mut self, now_ms: u64, revision: Revision, leader: bool) -> Option<Revision> {
-        if leader && self.earlier_starts.front().is_some_and(|(due_ms, _)| *due_ms <= now_ms) {
-            return self.earlier_starts.pop_front().map(|(_, target)| target);
-        }
-
         if now_ms < self.next_ms {
             return None;
         }
@@ -170,7 +97,6 @@ impl AutoCompactor {
         self.samples.push_back(revision);
         while self.samples.len() > max_samples {
             self.samples.pop_front();
-            self.earlier_starts.clear();
         }
 
         let target = target?;
@@ -187,11 +113,7 @@ impl AutoCompactor {
     /// Records that the compaction to `revision` succeeded or had already been done.
     pub fn compacted(&mut self, revision: Revision, now_ms: u64) {
         self.compacted_revision = revision;
-
-        // A compaction to an earlier start does not postpone the first one to a sample.
-        if self.has_attempted {
-            self.last_ms = now_ms;
-        }
+        self.last_ms = now_ms;
     }
 }
 
@@ -258,39 +180,5 @@ mod tests {
     fn follower_never_compacts() {
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms: 10 }, 0);
         assert!((0..100).all(|now| c.poll(now, Revision(50), false).is_none()));
-    }
-
-    /// Runs a leader with a period of 1 s for 400 ms from each start, which is given as its time,
-    /// lineage and revision. Returns the time and revision of each compaction.
-    fn run_starts(starts: &[(u64, u64, i64)]) -> Vec<(u64, i64)> {
-        let sim = disk::SimDisk::new(disk::SimOptions { seed: 0, capacity: 1 << 20 });
-        let disk = sim.shared();
-        disk.create_dir_all(Path::new("/member"), 0o700).unwrap();
-
-        let mut compactions = Vec::new();
-        for &(wall_ms, lineage, revision) in starts {
-            let mut compactor = AutoCompactor::new(Policy::Periodic { period_ms: 1000 }, 0);
-            let start = StartRecord { wall_ms, lineage: Lineage(lineage), revision };
-            compactor.resume(&*disk, Path::new("/member/starts"), start);
-
-            for now_ms in 0..400 {
-                let target = compactor.poll(now_ms, Revision(revision), true);
-                compactions.extend(target.map(|target| (wall_ms + now_ms, target.0)));
-            }
-        }
-        compactions
-    }
-
-    #[test]
-    fn member_that_restarts_within_every_period_compacts() {
-        assert_eq!(run_starts(&[(0, 7, 10), (400, 7, 20), (800, 7, 30)]), [(1000, 10)]);
-        assert_eq!(run_starts(&[(0, 7, 10), (400, 7, 20), (5000, 7, 30)]), [(5000, 20)]);
-    }
-
-    #[test]
-    fn starts_of_other_data_or_a_later_time_are_ignored() {
-        for second in [(5000, 8, 20), (5000, 7, 9), (0, 7, 20)] {
-            assert!(run_starts(&[(100, 7, 10), second]).is_empty(), "{second:?}");
-        }
     }
 }

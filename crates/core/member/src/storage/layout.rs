@@ -3,7 +3,6 @@
 //!
 //! ```text
 //! DATA/                         0700
-//! DATA/member/starts.json       recent starts, for periodic auto-compaction; safe to delete
 //! DATA/member/index.checkpoint  speeds up the start of a large member; safe to delete
 //! DATA/member/db.checksums      checksums of the backend's pages; recomputed if missing
 //! DATA/member/provenance        the lineage of the data, and what is known about peers' data
@@ -45,11 +44,6 @@ impl Layout {
     /// about an unknown file.
     pub fn checkpoint(&self) -> PathBuf {
         self.member.join("index.checkpoint")
-    }
-
-    /// Returns the path of the recent starts, from which periodic auto-compaction resumes.
-    pub fn starts(&self) -> PathBuf {
-        self.member.join("starts.json")
     }
 
     /// Returns the path of the backend's page checksums.
