@@ -48,9 +48,9 @@ impl Buffer {
         self.start() + self.deltas.len() as u64
     }
 
-    /// Returns whether more than `1 / parts` of the capacity is in use.
-    pub fn exceeds_one_part_in(&self, parts: usize) -> bool {
-        self.bytes > self.max_bytes / parts
+    /// Returns whether more than `percent` of the capacity is in use.
+    pub fn exceeds_percent(&self, percent: usize) -> bool {
+        self.bytes.saturating_mul(100) > self.max_bytes.saturating_mul(percent)
     }
 
     /// Appends a delta, and drops the oldest ones beyond the size limit. Returns whether it did.

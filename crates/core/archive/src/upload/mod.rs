@@ -265,11 +265,11 @@ impl Uploader {
 
         // A filling buffer does not wait for the interval. The leader uploads first, so that a
         // follower's listing finds changes to drop.
-        let parts = if self.is_leader { 4 } else { 2 };
-        let was_filling = self.buffer.exceeds_one_part_in(parts);
+        let percent = if self.is_leader { 25 } else { 50 };
+        let was_filling = self.buffer.exceeds_percent(percent);
         let has_overflowed = self.buffer.push(timed);
         self.status.overflows += u64::from(has_overflowed);
-        if !was_filling && self.buffer.exceeds_one_part_in(parts) {
+        if !was_filling && self.buffer.exceeds_percent(percent) {
             self.schedule.hurry(if self.is_leader { TaskKind::Changes } else { TaskKind::List });
         }
 
@@ -467,7 +467,7 @@ impl Uploader {
         // Changes after a gap make a restore of the latest state fail until the next snapshot, so
         // they wait for it if there is room. Followers may be able to close the gap.
         let may_upload = if self.is_leader {
-            self.chain_reaches_buffer() || self.buffer.exceeds_one_part_in(2)
+            self.chain_reaches_buffer() || self.buffer.exceeds_percent(50)
         } else {
             self.stored.has_base()
         };
