@@ -51,9 +51,9 @@ const NO_LEADER_MAX: u32 = 3;
 /// TLS handshake across continents, so that a burst of new clients does not close each other's
 /// connections.
 const IDLE_GRACE: Duration = Duration::from_secs(2);
-/// Memory of an idle connection in bytes, without and with TLS.
-const PLAIN_CONNECTION_BYTES: usize = 16 << 10;
-const TLS_CONNECTION_BYTES: usize = 48 << 10;
+/// Least memory of an idle connection, in bytes. What TLS adds to it is measured as the process's
+/// own memory, because an estimate that is too high would refuse requests while memory is free.
+const CONNECTION_BYTES: usize = 16 << 10;
 /// Delay before retrying after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -178,8 +178,6 @@ pub async fn accept(
     threads: &[mpsc::UnboundedSender<Connection>],
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let is_plain = matches!(security, Security::Plain);
-    let connection_bytes = if is_plain { PLAIN_CONNECTION_BYTES } else { TLS_CONNECTION_BYTES };
     let security = Arc::new(security);
 
     for thread in threads.iter().cycle() {
@@ -210,7 +208,7 @@ pub async fn accept(
 
         // A holder this small is never refused. Larger ones yield to it.
         let mut memory = Reservation::new(&owner);
-        let _ = memory.hold(Purpose::State, connection_bytes);
+        let _ = memory.hold(Purpose::State, CONNECTION_BYTES);
 
         let security = security.clone();
         let connection = Connection { stream, protocols, security, slot, memory };

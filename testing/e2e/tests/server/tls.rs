@@ -1056,6 +1056,29 @@ fn post_over_tls(pki: &Pki, pair: &CertPair, server: &Server, path: &str, body: 
 }
 
 #[test]
+fn idle_connections_are_not_closed_while_memory_is_free() {
+    oxetcd_e2e::long_test!();
+    let pki = Pki::new("tls-idle");
+    let launch = pki.launch(&oxetcd_binary(), "data", &pki.server_flags());
+    let server = launch.with_flags(&["--memory-limit=128MiB"]).start();
+
+    let is_served = |stream: &mut StreamOwned<ClientConnection, TcpStream>| {
+        let request = b"GET /version HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n";
+        stream.write_all(request).is_ok() && stream.read(&mut [0; 4096]).is_ok_and(|n| n > 0)
+    };
+
+    // Go etcd holds 2,300 in this much memory.
+    let mut idle = Vec::new();
+    for _ in 0..2000 {
+        let mut stream = dial(&pki, &pki.client, &server, rustls::ALL_VERSIONS);
+        stream.sock.set_nodelay(true).unwrap();
+        assert!(is_served(&mut stream));
+        idle.push(stream);
+    }
+    assert!(idle.iter_mut().all(is_served), "peak: {} KiB", server.memory_peak_kib());
+}
+
+#[test]
 fn gateway_works_with_server_only_certificate() {
     let pki = Pki::new("tls-gateway");
     let server_only = pki.ca.issue(&CertSpec {
