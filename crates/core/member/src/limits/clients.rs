@@ -1,6 +1,6 @@
 //! What each client uses at this member: rates, watchers and leases.
 
-use super::demand::{Demand, SCAN_REQUESTS_MAX};
+use super::demand::Demand;
 use super::rules::{Resource, Rule};
 use crate::access::{Origin, Requester};
 use std::collections::BTreeMap;
@@ -211,11 +211,6 @@ fn rate_for(demand: &Demand, resource: Resource, per_second: u64) -> u64 {
 
 impl Rate {
     fn allows(&self, now_ms: u64, demand: &Demand, resource: Resource, per_second: u64) -> bool {
-        // A long scan cannot be paid for afterward, because it stalls all writes while it runs.
-        if resource == Resource::Requests && demand.requests > per_second.max(SCAN_REQUESTS_MAX) {
-            return false;
-        }
-
         let paid_until_ns =
             if demand.is_remedy { self.remedies_paid_until_ns } else { self.paid_until_ns };
         rate_for(demand, resource, per_second) > 0

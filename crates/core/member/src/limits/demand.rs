@@ -1,6 +1,7 @@
 //! What a request would use, and which requests always pass.
 
 use super::rules::{Resource, Rule, Scope};
+use super::scan::{Scan, Visit};
 use crate::{Principal, Request};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -20,14 +21,6 @@ const COMPACTION_VALUE_MAX: usize = 20;
 const COMPACTION_HISTORY_MAX: u64 = 1 << 20;
 /// Maximum encoded size of the transaction that writes that key.
 const COMPACTION_CLAIM_BYTES_MAX: usize = 128;
-/// Number of keys that a write may scan for the price of one request.
-const SCANNED_KEYS_PER_REQUEST: u64 = 1000;
-/// Most requests that one write may count as, unless its client has a higher rate.
-pub(super) const SCAN_REQUESTS_MAX: u64 = 100;
-/// Most keys that one delete is charged for, so that a range of any size can be deleted.
-const DELETE_COST_MAX: u64 = SCAN_REQUESTS_MAX * SCANNED_KEYS_PER_REQUEST / 2;
-/// Bytes of values that count as one more scanned key.
-const SCANNED_BYTES_PER_KEY: u64 = 4 << 10;
 /// Multiple of a `bytes` limit up to which rewrites pass, so that each key can be rewritten once.
 const REWRITE_FACTOR: u64 = 2;
 /// Rewrites that shrink their key pass up to this multiple. They add only history, so a compaction
@@ -55,8 +48,8 @@ pub struct Demand {
     pub(super) storage: BTreeMap<Scope, Addition>,
     /// The keys that any branch of the request puts, sorted and without duplicates.
     keys: Vec<Bytes>,
-    /// For a transaction over [`SCAN_REQUESTS_MAX`], a scope that it scans under each rule.
-    pub(super) scanned: Vec<Scope>,
+    /// What a write visits. `requests` does not include it until the request is admitted.
+    pub(super) scan: Scan,
 }
 
 /// What some puts add to one scope.
@@ -112,7 +105,7 @@ impl Demand {
             Request::Put(put) => estimator().add_put(put, &mut demand),
             Request::DeleteRange(delete) => {
                 demand.write_bytes = delete.encoded_len() as u64;
-                demand.requests += estimator().delete_cost(delete) / SCANNED_KEYS_PER_REQUEST;
+                demand.scan = estimator().scan(&[Visit::of_delete(delete)]);
                 demand.is_remedy = true;
             }
             // Validation refuses this transaction later.
@@ -129,14 +122,12 @@ impl Demand {
 
                 // The WAL stores all of the transaction, and other writes wait while it scans.
                 demand.write_bytes = demand.write_bytes.max(txn.encoded_len() as u64);
-                demand.requests += estimator.scanned_keys(txn) / SCANNED_KEYS_PER_REQUEST;
-                if demand.requests > SCAN_REQUESTS_MAX {
-                    demand.scanned.extend(rules.iter().filter_map(|rule| scanned_scope(rule, txn)));
-                }
+                demand.scan = estimator.scan(&Visit::of_txn(txn));
             }
             Request::Range(range) if reads_only(range, COMPACTION_KEY) => return None,
             Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_) => {}
             Request::LeaseGrant(_) => demand.leases = 1,
+            Request::LeaseRevoke(_) => demand.is_remedy = true,
             _ => {
                 let write_bytes = auth_bytes(request)? as u64;
                 return Some(Demand { write_bytes, is_remedy: true, ..Demand::default() });
@@ -229,42 +220,8 @@ impl Estimator<'_> {
         demand.merge_writes(larger, u64::saturating_add);
     }
 
-    /// Estimates the keys that the comparisons of `txn` and the ranges of its larger branch visit.
-    fn scanned_keys(&self, txn: &pb::TxnRequest) -> u64 {
-        let of_compare = |compare: &pb::Compare| {
-            self.scan_cost(&compare.key, &compare.range_end, AccessType::Read)
-        };
-        let of_op = |op: &pb::RequestOp| match &op.request {
-            Some(Op::RequestRange(range)) => {
-                self.scan_cost(&range.key, &range.range_end, AccessType::Read)
-            }
-            Some(Op::RequestDeleteRange(delete)) => self.delete_cost(delete),
-            Some(Op::RequestTxn(nested)) => self.scanned_keys(nested),
-            _ => 1,
-        };
-
-        let compared: u64 = txn.compare.iter().map(of_compare).sum();
-        let success: u64 = txn.success.iter().map(of_op).sum();
-        let failure: u64 = txn.failure.iter().map(of_op).sum();
-        compared + success.max(failure)
-    }
-
-    fn delete_cost(&self, delete: &pb::DeleteRangeRequest) -> u64 {
-        self.scan_cost(&delete.key, &delete.range_end, AccessType::Write).min(DELETE_COST_MAX)
-    }
-
-    /// Returns the cost of visiting a range, in keys.
-    fn scan_cost(&self, key: &[u8], range_end: &[u8], access: AccessType) -> u64 {
-        // A scan that will be denied must not reveal the size of another tenant's range.
-        if self.applied.auth().check(&self.auth_info, key, range_end, access).is_err() {
-            return 1;
-        }
-        if range_end.is_empty() {
-            return 1 + self.applied.pair_size(key).unwrap_or(0) / SCANNED_BYTES_PER_KEY;
-        }
-
-        let stored = self.applied.stored_in(key, range_end);
-        1 + stored.keys + stored.keys_with_history + stored.bytes / SCANNED_BYTES_PER_KEY
+    fn scan(&self, visits: &[Visit<'_>]) -> Scan {
+        Scan::new(visits, self.rules, &self.auth_info, self.applied)
     }
 
     fn branch_demand(&self, ops: &[pb::RequestOp]) -> Demand {
@@ -301,19 +258,6 @@ fn auth_bytes(request: &Request) -> Option<usize> {
 
 fn operations(txn: &pb::TxnRequest) -> impl Iterator<Item = &Op> {
     txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref())
-}
-
-/// Returns a scope of `rule` in which a comparison, read or delete of `txn` starts.
-fn scanned_scope(rule: &Rule, txn: &pb::TxnRequest) -> Option<Scope> {
-    let of_op = |op: &Op| match op {
-        Op::RequestRange(range) => rule.scope_of(&range.key),
-        Op::RequestDeleteRange(delete) => rule.scope_of(&delete.key),
-        Op::RequestTxn(nested) => scanned_scope(rule, nested),
-        Op::RequestPut(_) => None,
-    };
-
-    let compared = txn.compare.iter().find_map(|compare| rule.scope_of(&compare.key));
-    compared.or_else(|| operations(txn).find_map(of_op))
 }
 
 fn reads_only(range: &pb::RangeRequest, key: &[u8]) -> bool {

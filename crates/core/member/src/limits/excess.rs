@@ -1,6 +1,7 @@
 //! Logs, counts and paces the requests that are over a limit.
 
 use super::rules::{NameKind, Resource, Rule, Selector};
+use super::scan::PASSES_MAX;
 use api::usage::shorten;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +33,16 @@ pub struct Refusal {
 /// Returns whether `error` is that of a [`Refusal`].
 pub fn is_refusal(error: &api::Error) -> bool {
     error.message().starts_with(MESSAGE_PREFIX)
+}
+
+/// Returns the error for a transaction that visits a key more than [`PASSES_MAX`] times.
+pub(super) fn too_many_passes(rule: &Rule) -> api::Error {
+    let text = format!(
+        "{MESSAGE_PREFIX}\"{}\": a transaction may compare, read or delete the same key \
+         {PASSES_MAX} times; remove the repetitions, or read outside the transaction",
+        rule.name,
+    );
+    api::Error::Coded(api::Code::ResourceExhausted, text.into())
 }
 
 /// A limit that one request is over.

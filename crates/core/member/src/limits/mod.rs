@@ -18,6 +18,7 @@ mod demand;
 mod excess;
 mod report;
 mod rules;
+mod scan;
 
 pub use demand::Demand;
 pub use excess::{Refusal, is_refusal};
@@ -28,9 +29,10 @@ use crate::Response;
 use crate::access::Requester;
 use api::{LeaseId, LogIndex};
 use clients::{Account, Clients, Holder};
-use demand::{Addition, SCAN_REQUESTS_MAX};
+use demand::Addition;
 use excess::{Excesses, Violation};
 use rules::Scope;
+use scan::{PASSES_MAX, Scan};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::{Applied, StoredSize};
@@ -104,17 +106,15 @@ impl Limiter {
         &mut self,
         now_ms: u64,
         requester: Requester<'_>,
-        demand: Demand,
+        mut demand: Demand,
         applied: &Applied,
     ) -> Result<Permit, Refusal> {
-        // The cost of a scan includes history, which a compaction removes.
-        let is_long_scan = demand.requests > SCAN_REQUESTS_MAX;
-        let note_history = |refusal: Refusal| Refusal { counts_history: is_long_scan, ..refusal };
-        if is_long_scan {
-            self.check_long_scan(now_ms, requester, &demand).map_err(note_history)?;
-        }
+        let reserved = demand.scan.scopes.iter().filter_map(|scope| self.reservations.get(scope));
+        let in_flight = reserved.map(|reservation| reservation.in_flight);
+        demand.requests += demand.scan.requests(in_flight.chain(demand.storage.values().copied()));
 
-        self.check_client(now_ms, requester, &demand).map_err(note_history)?;
+        self.check_passes(now_ms, requester, &demand.scan)?;
+        self.check_client(now_ms, requester, &demand)?;
         self.check_storage(now_ms, &demand, applied)?;
 
         self.clients.charge_rates(now_ms, &self.rules, requester, &demand);
@@ -135,30 +135,28 @@ impl Limiter {
         Ok(Permit { storage: demand.storage, holding, granted: None })
     }
 
-    /// Counts a long scan as over every limit of its client or prefix, unless a rate decides on it.
-    fn check_long_scan(
+    /// Checks [`PASSES_MAX`], which is part of every limit on the client or on a scanned prefix.
+    fn check_passes(
         &mut self,
         now_ms: u64,
         requester: Requester<'_>,
-        demand: &Demand,
+        scan: &Scan,
     ) -> Result<(), Refusal> {
-        let resource = Resource::Requests;
-        let has_rate = |rule: &Rule| {
-            rule.client_of(requester).is_some()
-                && rule.maximums.iter().any(|(limited, _)| *limited == resource)
-        };
-        if self.rules.iter().any(|rule| rule.is_enforced && has_rate(rule)) {
+        if scan.passes <= PASSES_MAX {
             return Ok(());
         }
 
-        for rule in self.rules.iter().filter(|rule| !has_rate(rule)) {
-            let scope = demand.scanned.iter().find(|scope| rule.governs(scope));
+        for rule in self.rules.iter() {
+            let scope = scan.scopes.iter().find(|scope| rule.governs(scope));
             let prefix = scope.map(|scope| scope.name.as_slice());
             let client = rule.client_of(requester).map(str::as_bytes);
             let Some(subject) = prefix.or(client) else { continue };
 
-            let violation = Violation { rule, resource, max: SCAN_REQUESTS_MAX, subject };
-            self.excesses.record(now_ms, &violation)?;
+            let violation =
+                Violation { rule, resource: Resource::Requests, max: PASSES_MAX, subject };
+            if let Err(refusal) = self.excesses.record(now_ms, &violation) {
+                return Err(Refusal { error: excess::too_many_passes(rule), ..refusal });
+            }
         }
         Ok(())
     }

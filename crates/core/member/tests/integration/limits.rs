@@ -398,21 +398,50 @@ fn autopilot_compacts_for_a_full_tenant_but_keeps_five_minutes_and_the_retention
     }
 }
 
+/// Returns a transaction that compares `ranges`, and deletes a key that does not exist.
+fn comparisons(ranges: impl Iterator<Item = (String, String)>) -> Request {
+    let mut request = txn(vec![Op::RequestDeleteRange(delete("/missing"))], vec![]);
+    for (key, end) in ranges {
+        let compare = pb::Compare { key: key.into(), range_end: end.into(), ..Default::default() };
+        request.compare.push(compare);
+    }
+    Request::Txn(request)
+}
+
 #[test]
-fn any_limit_refuses_a_long_scan_of_deleted_keys() {
-    let all = pb::DeleteRangeRequest { range_end: "/t/a0".into(), ..delete("/t/a/") };
-    let nested = Op::RequestTxn(txn(vec![Op::RequestDeleteRange(all.clone()); 60], vec![]));
-    let request = Request::Txn(txn(vec![nested; 60], vec![]));
+fn any_limit_refuses_repeated_scans_of_keys_that_may_yet_be_put() {
+    let key = |n: u32| format!("/t/a/{n:03}");
 
     for resource in [Resource::Keys, Resource::Watchers, Resource::Requests] {
         let mut fixture = Fixture::new(&[rule(resource, 100)]);
-        for n in 0..50 {
-            assert!(fixture.put(&format!("/t/a/{n}"), 1));
-        }
-        assert!(fixture.call(Request::DeleteRange(all.clone())));
+        assert!(fixture.call(comparisons((0..100).map(|n| (key(n), String::new())))));
+        assert!(fixture.call(comparisons((0..100).map(|n| (key(n), key(n + 16))))));
 
-        assert!(fixture.admit(fixture.demand(&request).unwrap()).unwrap_err().counts_history);
+        assert!(!fixture.call(comparisons((0..100).map(|n| (key(n), key(n + 17))))));
+        assert!(!fixture.call(comparisons((0..17).map(|n| (key(n), "\0".into())))));
+        assert!(!fixture.call(comparisons((0..17).map(|_| (key(0), String::new())))));
     }
+}
+
+#[test]
+fn scan_pays_for_the_puts_in_flight() {
+    let mut fixture = Fixture::new(&[rule(Resource::Keys, 9000), rule(Resource::Requests, 100)]);
+    fixture.user = "free";
+    let _in_flight = Vec::from_iter((0..5000).map(|n| fixture.begin_put(&format!("/t/a/{n}"), 1)));
+
+    fixture.user = "alice";
+    let scan = comparisons((0..16).map(|_| ("/t/a/".into(), "/t/a0".into())));
+    let results = (0..10).map(|_| fixture.admit(fixture.demand(&scan).unwrap()));
+    assert_eq!(results.filter(Result::is_ok).count(), 2);
+}
+
+#[test]
+fn lease_revocations_share_the_rate_of_deletions() {
+    let mut fixture = Fixture::new(&[rule(Resource::Requests, 0)]);
+    let revoke = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 });
+
+    let results = (0..200).map(|_| fixture.admit(fixture.demand(&revoke).unwrap()));
+    assert_eq!(results.filter(Result::is_ok).count(), 100);
 }
 
 #[test]
