@@ -143,12 +143,12 @@ pub fn decode_provenance(bytes: &[u8]) -> Result<Provenance, FormatError> {
     })
 }
 
-fn with_checksum(json: &str) -> Vec<u8> {
+pub(crate) fn with_checksum(json: &str) -> Vec<u8> {
     let checksum = crc32c::crc32c(json.as_bytes());
     format!("{json}\n{checksum:08x}\n").into_bytes()
 }
 
-fn without_checksum(bytes: &[u8]) -> Option<&str> {
+pub(crate) fn without_checksum(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (json, checksum) = text.trim_end().rsplit_once('\n')?;
     let checksum = u32::from_str_radix(checksum, 16).ok()?;

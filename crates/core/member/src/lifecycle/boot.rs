@@ -25,6 +25,7 @@ use crate::storage::backend_writer::BackendWriter;
 use crate::storage::compaction;
 use crate::storage::disk_space::DiskSpace;
 use crate::storage::raft_snapshots::RaftSnapshots;
+use crate::storage::revision_ages::RevisionAges;
 use crate::telemetry::events::{self, BackendSize};
 use crate::text::{hex, size_text};
 use crate::{
@@ -1059,6 +1060,7 @@ fn assemble<T>(
     storage.append(&replay.entries);
 
     let files = files(&boot, layout);
+    let ages = RevisionAges::load(&boot, layout);
     let config = boot.member;
     assert!(config.release_entries >= 1, "`Config::release_entries` must be at least 1");
 
@@ -1122,7 +1124,7 @@ fn assemble<T>(
         applied,
         writer: BackendWriter::new(boot.now_ms),
         raft_snapshots: RaftSnapshots::new(snapshotter, snapshot.index, boot.now_ms),
-        compaction: compaction::CompactionState::new(&config, boot.now_ms),
+        compaction: compaction::CompactionState::new(&config, ages, boot.now_ms),
         space: DiskSpace::new(boot.wal.segment_bytes),
         quota: Default::default(),
         upkeep: crate::storage::upkeep::Upkeep::new(&config, boot.now_ms),

@@ -209,7 +209,19 @@ impl<T> Member<T> {
         let Some(compactor) = &mut self.compaction.auto else { return };
 
         let is_leader = self.leader_term.is_some();
-        let Some(target) = compactor.poll(self.now_ms, revision, is_leader) else { return };
+        let mut target = compactor.poll(self.now_ms, revision, is_leader);
+
+        // A member that has published its attributes has applied all that it had before the start.
+        if self.versions.published
+            && let Some(ages) = &mut self.compaction.ages
+        {
+            let provenance = &self.provenance_state.provenance;
+            let due = ages.poll(self.now_ms, &self.applied, provenance, &mut self.out.wal_tasks);
+            if is_leader {
+                target = target.or(due);
+            }
+        }
+        let Some(target) = target else { return };
 
         self.events.log_auto_compaction_started(context!(self), target);
         let request = pb::CompactionRequest { revision: target.0, physical: false };

@@ -113,7 +113,11 @@ impl AutoCompactor {
     /// Records that the compaction to `revision` succeeded or had already been done.
     pub fn compacted(&mut self, revision: Revision, now_ms: u64) {
         self.compacted_revision = revision;
-        self.last_ms = now_ms;
+
+        // A compaction by the saved revision ages does not postpone the first one to a sample.
+        if self.has_attempted {
+            self.last_ms = now_ms;
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 //! *sweeps*, which follow each other without a pause. If the operator has limited the rate, a sweep
 //! processes one batch per interval that has elapsed since the previous sweep started.
 
+use super::revision_ages::RevisionAges;
 use crate::{AutoCompactor, Config, Member, Response};
 use api::pb::etcdserverpb as pb;
 use api::{LogIndex, Revision};
@@ -29,6 +30,8 @@ const BURST_DOUBLINGS_MAX: u32 = 5;
 pub struct CompactionState<T> {
     /// Decides when to propose a compaction, if auto-compaction is enabled.
     pub auto: Option<AutoCompactor>,
+    /// Stands in for `auto` during the first period after a start, in periodic mode.
+    pub ages: Option<RevisionAges>,
     /// Time and applied index of the last key index compaction step; `None` before the first.
     last_step: Option<(u64, LogIndex)>,
     limiter: SweepLimiter,
@@ -112,10 +115,10 @@ impl SweepLimiter {
 }
 
 impl<T> CompactionState<T> {
-    pub fn new(config: &Config, now_ms: u64) -> Self {
+    pub fn new(config: &Config, ages: Option<RevisionAges>, now_ms: u64) -> Self {
         let limiter = SweepLimiter::new(config.compaction_batch, config.compaction_sleep_ms);
         let auto = config.auto_compaction.map(|policy| AutoCompactor::new(policy, now_ms));
-        CompactionState { auto, last_step: None, limiter, waiting: Vec::new() }
+        CompactionState { auto, ages, last_step: None, limiter, waiting: Vec::new() }
     }
 
     /// Defers a response until the compaction at `revision` has finished.

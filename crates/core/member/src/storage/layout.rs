@@ -5,6 +5,7 @@
 //! DATA/                         0700
 //! DATA/member/index.checkpoint  speeds up the start of a large member; safe to delete
 //! DATA/member/db.checksums      checksums of the backend's pages; recomputed if missing
+//! DATA/member/revision.ages     lets auto-compaction continue after a restart; safe to delete
 //! DATA/member/provenance        the lineage of the data, and what is known about peers' data
 //! DATA/member/quarantine        exists while the data is in doubt, and gives the reason
 //! DATA/member/backup.timeline   the timeline under --backup-url that this directory has written
@@ -44,6 +45,11 @@ impl Layout {
     /// about an unknown file.
     pub fn checkpoint(&self) -> PathBuf {
         self.member.join("index.checkpoint")
+    }
+
+    /// Returns the path of the revision ages, from which periodic auto-compaction resumes.
+    pub fn revision_ages(&self) -> PathBuf {
+        self.member.join("revision.ages")
     }
 
     /// Returns the path of the backend's page checksums.

@@ -10,5 +10,6 @@ pub mod flush_job;
 pub mod layout;
 pub mod quota;
 pub mod raft_snapshots;
+pub mod revision_ages;
 pub mod upkeep;
 pub mod wal_writer;

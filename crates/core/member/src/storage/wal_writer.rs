@@ -48,6 +48,8 @@ pub enum WalTask {
     CheckSpace,
     /// Replaces the provenance file. On a full disk, later tasks try again.
     Provenance(Box<Provenance>),
+    /// Replaces the file of revision ages with these bytes. A failure is only logged.
+    RevisionAges(Vec<u8>),
     /// Takes the damaged WAL segment with this sequence number out of use, if it is released.
     Retire(u64),
 }
@@ -151,10 +153,25 @@ impl WalWriter {
                 self.unsaved_provenance = Some(provenance);
                 self.try_save_provenance()
             }
+            WalTask::RevisionAges(bytes) => {
+                self.save_revision_ages(&bytes);
+                Ok(())
+            }
             WalTask::Retire(seq) => {
                 self.result.has_retired_segment |= self.wal.retire(seq)?;
                 Ok(())
             }
+        }
+    }
+
+    fn save_revision_ages(&self, bytes: &[u8]) {
+        let path = self.layout.revision_ages();
+        if let Err(error) = self.disk.write_atomically(&path, bytes) {
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                "failed to save revision ages; a restart may delay auto-compaction"
+            );
         }
     }
 

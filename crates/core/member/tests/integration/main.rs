@@ -1,6 +1,7 @@
 //! Integration tests of a member on a simulated disk.
 
 mod audit;
+mod auto_compaction;
 mod boot;
 mod cluster;
 mod copies;
