@@ -42,7 +42,23 @@ impl Volume {
 }
 
 fn is_mount_point(path: &Path) -> bool {
+    // The root cannot be unmounted.
+    #[cfg(target_os = "linux")]
+    if path.parent().is_some() && is_mount_root(path) {
+        return true;
+    }
+
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     let devices = device(path).zip(path.parent().and_then(device));
     devices.is_some_and(|(own, parent)| own != parent)
+}
+
+/// Returns whether the kernel reports a mount at `path`, which it does since Linux 5.8. This also
+/// finds a bind mount that has the device number of its parent.
+#[cfg(target_os = "linux")]
+fn is_mount_root(path: &Path) -> bool {
+    use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+
+    statx(CWD, path, AtFlags::empty(), StatxFlags::empty())
+        .is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }

@@ -44,6 +44,13 @@ impl SmallDisk {
             .ok()
     }
 
+    /// Like [`SmallDisk::mount`], but bind-mounts the directory `source`.
+    pub fn bind(source: &Path, path: &Path) -> Option<SmallDisk> {
+        SmallDisk::try_mount(path, &["--bind", &source.display().to_string()])
+            .inspect_err(|why| crate::skipped!("cannot create a bind mount: {why}"))
+            .ok()
+    }
+
     fn try_mount(path: &Path, args: &[&str]) -> Result<SmallDisk, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("root privileges are required".to_owned());

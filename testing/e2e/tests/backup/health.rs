@@ -2,6 +2,7 @@
 
 use super::{Fixture, entries, expect_log, metric};
 use crate::tools::wait_until;
+use oxetcd_e2e::mount::SmallDisk;
 use oxetcd_e2e::paths::service;
 use oxetcd_e2e::process::{Server, stdout_of};
 use oxetcd_e2e::temp::copy_dir;
@@ -137,4 +138,27 @@ fn snapshot_command_waits_for_a_new_snapshot() {
     server.stop();
     fixture.assert_fails("backup snapshot $URL --timeout 1s", &["no snapshot has appeared"]);
     assert_eq!(entries(&fixture.dir.join("store/control")).len(), 1, "only the claim is left");
+}
+
+#[test]
+fn lost_bind_mount_fails_the_backup_even_after_a_restart() {
+    let fixture = Fixture::local();
+    let volume = fixture.dir.join("volume");
+    let store = fixture.dir.join("store");
+    fs::create_dir(&volume).unwrap();
+    let Some(mount) = SmallDisk::bind(&volume, &store) else { return };
+
+    let mut launch = fixture.member("data");
+    let server = launch.start();
+    wait_for_age_zero(&server);
+
+    drop(mount);
+    expect_log(&server, "no longer mounted");
+    server.kill();
+
+    let server = launch.start();
+    expect_log(&server, "no longer mounted");
+
+    let _mount = SmallDisk::bind(&volume, &store).unwrap();
+    wait_for_age_zero(&server);
 }
