@@ -233,7 +233,7 @@ groups:
           runbook: docs/operations/alerts.md#etcdcertificatesstale
       - alert: EtcdBackupBehind
         expr: |
-          oxetcd_backup_age_seconds > 300 and etcd_server_is_leader == 1
+          oxetcd_backup_age_seconds > 300 + oxetcd_backup_interval_seconds and etcd_server_is_leader == 1
         for: 1m
         labels:
           severity: critical

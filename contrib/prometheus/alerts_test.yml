@@ -70,3 +70,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="EtcdMemberDown"}', value: 1}
           - {labels: '{alertname="EtcdMajorityInDanger"}', value: 1}
+
+  - name: a backup is behind only after its interval
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_is_leader{job="etcd", instance="m1"}', values: 1x90}
+      - {series: 'oxetcd_backup_age_seconds{job="etcd", instance="m1"}', values: 500x90}
+      - {series: 'oxetcd_backup_interval_seconds{job="etcd", instance="m1"}', values: 10x90}
+      - {series: 'etcd_server_is_leader{job="etcd", instance="m2"}', values: 1x90}
+      - {series: 'oxetcd_backup_age_seconds{job="etcd", instance="m2"}', values: 500x90}
+      - {series: 'oxetcd_backup_interval_seconds{job="etcd", instance="m2"}', values: 600x90}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples:
+          - {labels: '{alertname="EtcdBackupBehind"}', value: 1}

@@ -45,6 +45,8 @@ pub struct MemberStats {
 pub struct BackupStats {
     /// Time since all changes were last known to be restorable.
     pub age: std::time::Duration,
+    /// The value of `--backup-interval`.
+    pub interval: std::time::Duration,
     /// The newest restorable revision, or 0 if none is known.
     pub revision: i64,
     /// Whether another cluster uses the same URL, so that an operator must decide.
@@ -57,6 +59,9 @@ pub struct BackupStats {
 fn backup(families: &mut Families, stats: &BackupStats) {
     let help = "Time since this process last knew all changes to be restorable.";
     families.gauge("oxetcd_backup_age_seconds", help, stats.age.as_secs_f64());
+
+    let help = "The value of --backup-interval.";
+    families.gauge("oxetcd_backup_interval_seconds", help, stats.interval.as_secs_f64());
 
     let help = "The newest revision that this process knows to be restorable, or 0.";
     families.gauge("oxetcd_backup_restorable_revision", help, stats.revision as f64);

@@ -53,6 +53,7 @@ pub fn start(
         saved_mount_point: Mutex::new(volume.mount_point()),
         volume,
         layout,
+        interval: config.backup_interval,
         clock: Clock::start(),
         reported_overflows: AtomicU64::new(0),
     };
@@ -86,6 +87,7 @@ struct LocalMember {
     layout: Layout,
     volume: Volume,
     saved_mount_point: Mutex<PathBuf>,
+    interval: Duration,
     clock: Clock,
     reported_overflows: AtomicU64,
 }
@@ -250,6 +252,7 @@ impl Host for LocalMember {
 
         *self.shared.backup.lock() = Some(metrics::BackupStats {
             age: Duration::from_millis(status.age_ms),
+            interval: self.interval,
             revision: status.restorable.map_or(0, |object| object.end.revision.0),
             has_conflict: status.has_conflict,
             uploaded_bytes: status.uploaded_bytes,

@@ -6,10 +6,12 @@ use super::{Diagnostics, Finding, Member};
 
 /// Backup age in seconds from which an error counts as a failure, and not as a passing one.
 const FAILING_S: f64 = 5.0;
-/// Backup age in seconds that is reported as a warning. It is six default upload intervals.
+/// Seconds beyond the [`healthy_age_s`] that are reported as a warning.
 const WARNING_S: f64 = 60.0;
-/// Backup age in seconds that is reported as critical.
+/// Seconds beyond the [`healthy_age_s`] that are reported as critical.
 const CRITICAL_S: f64 = 3600.0;
+/// Upload intervals by which a follower's view can trail: 30 between listings, and one to upload.
+const FOLLOWER_INTERVALS: f64 = 31.0;
 
 /// What a restore would find.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -26,6 +28,13 @@ pub enum BackupState {
 
 fn age_s(member: &Member) -> Option<f64> {
     member.metric("oxetcd_backup_age_seconds")
+}
+
+/// Returns the age in seconds that `member` can report while all uploads are on time.
+fn healthy_age_s(member: &Member) -> f64 {
+    let interval_s = member.metric("oxetcd_backup_interval_seconds").unwrap_or(0.0);
+    let is_leader = member.metric("etcd_server_is_leader") == Some(1.0);
+    if is_leader { interval_s } else { FOLLOWER_INTERVALS * interval_s }
 }
 
 fn revision(member: &Member) -> Option<f64> {
@@ -84,7 +93,7 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding> {
     let error = source.inspection.as_ref().map(|inspection| inspection.backup_error.as_str());
     let error = error.filter(|error| !error.is_empty());
-    let tolerated_s = if error.is_some() { FAILING_S } else { WARNING_S };
+    let tolerated_s = if error.is_some() { FAILING_S } else { healthy_age_s(source) + WARNING_S };
 
     let state = diagnostics.backup()?;
     let effect = match state {
@@ -101,7 +110,8 @@ fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding>
         }
         BackupState::Restorable { .. } | BackupState::Off => return None,
     };
-    let severity = if age_s(source)? > CRITICAL_S { Critical } else { Warning };
+    let overdue_s = age_s(source)? - healthy_age_s(source);
+    let severity = if overdue_s > CRITICAL_S { Critical } else { Warning };
 
     let lacks_leader = source.metric("etcd_server_has_leader") == Some(0.0);
     if lacks_leader && diagnostics.leader().is_none() {

@@ -1172,6 +1172,24 @@ mod tests {
     }
 
     #[test]
+    fn tolerated_backup_age_follows_the_interval() {
+        for (is_leader, interval, age, warns) in
+            [(1, 120, 125, false), (1, 10, 75, true), (0, 10, 310, false), (0, 10, 400, true)]
+        {
+            let page = format!(
+                "oxetcd_backup_restorable_revision 9\noxetcd_backup_age_seconds {age}\n\
+                 oxetcd_backup_interval_seconds {interval}\netcd_server_is_leader {is_leader}\n"
+            );
+            let mut diagnostics = cluster(1);
+            diagnostics.members[0].scrape.as_mut().unwrap().metrics =
+                crate::metrics::Metrics::parse(&page);
+
+            let findings = diagnose(&diagnostics);
+            assert_eq!(findings.iter().any(|finding| finding.check == "backup"), warns, "{page}");
+        }
+    }
+
+    #[test]
     fn cluster_wide_problems_are_reported() {
         assert_eq!(finding_keys(&cluster(1)), one(Note, "size", ""));
         assert_eq!(finding_keys(&cluster(4)), one(Warning, "size", ""));
