@@ -547,7 +547,15 @@ fn near_quota(diagnostics: &Diagnostics) -> Option<Finding> {
     }
 
     let problem = format!("the database uses {quota}");
-    Some(member.finding(quota.severity()?, "quota", problem, space_remedy(diagnostics)))
+    let voter_quota = voters(diagnostics).filter_map(Member::quota).map(|quota| quota.max).min();
+    let remedy = match voter_quota {
+        Some(max) if member.is_learner && quota.max < max => {
+            let name = member.display_name();
+            format!("restart {name} with the voters' --quota-backend-bytes={max}")
+        }
+        _ => space_remedy(diagnostics),
+    };
+    Some(member.finding(quota.severity()?, "quota", problem, remedy))
 }
 
 /// Returns whether the member's metrics show that it runs oxetcd.
@@ -991,6 +999,20 @@ mod tests {
         Diagnostics { members, is_listed: true, alarms: Some(Vec::new()), ..Diagnostics::default() }
     }
 
+    /// Returns three voters and the replica m4.
+    fn cluster_with_replica() -> Diagnostics {
+        let mut diagnostics = cluster(4);
+        let replica = &mut diagnostics.members[3];
+        replica.is_learner = true;
+        replica.state.as_mut().unwrap().members = vec![api::pb::etcdserverpb::Member::default()];
+        diagnostics
+    }
+
+    fn remedy_for(diagnostics: &Diagnostics, check: &str) -> Option<String> {
+        let mut findings = diagnose(diagnostics).into_iter();
+        findings.find(|finding| finding.check == check).map(|finding| finding.remedy)
+    }
+
     fn finding_keys(diagnostics: &Diagnostics) -> Vec<(Severity, &'static str, String)> {
         diagnose(diagnostics)
             .into_iter()
@@ -1186,6 +1208,28 @@ mod tests {
 
             let findings = diagnose(&diagnostics);
             assert_eq!(findings.iter().any(|finding| finding.check == "backup"), warns, "{page}");
+        }
+    }
+
+    #[test]
+    fn remedy_for_a_small_quota_names_the_replica() {
+        let mut diagnostics = cluster_with_replica();
+        let state = diagnostics.members[3].state.as_mut().unwrap();
+        state.quota = 100;
+        state.size = 99;
+
+        let remedy = remedy_for(&diagnostics, "quota").unwrap();
+        assert_eq!(remedy, "restart m4 with the voters' --quota-backend-bytes=2147483648");
+    }
+
+    #[test]
+    fn replica_in_the_last_learner_slot_is_reported() {
+        for (max, expected) in [(1, Some("restart each member with --max-learners=2")), (2, None)] {
+            let mut diagnostics = cluster_with_replica();
+            diagnostics.members[0].scrape.as_mut().unwrap().metrics =
+                crate::metrics::Metrics::parse(&format!("oxetcd_max_learners {max}\n"));
+
+            assert_eq!(remedy_for(&diagnostics, "max-learners").as_deref(), expected);
         }
     }
 
