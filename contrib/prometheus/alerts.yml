@@ -70,8 +70,9 @@ groups:
           summary: '{{ $labels.instance }} is {{ $value }} entries behind; writes are rejected at 5000.'
           runbook: docs/operations/alerts.md#etcdapplybehind
       - alert: EtcdRequestsFail
+        # Omits ResourceExhausted, because one tenant at its limit causes it.
         expr: |
-          sum by (job, grpc_method) (rate(grpc_server_handled_total{grpc_code=~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])) / sum by (job, grpc_method) (rate(grpc_server_handled_total[5m])) > 0.05
+          sum by (job, grpc_method) (rate(grpc_server_handled_total{grpc_code=~"Unknown|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m])) / sum by (job, grpc_method) (rate(grpc_server_handled_total[5m])) > 0.05
         for: 5m
         labels:
           severity: critical
@@ -132,6 +133,15 @@ groups:
         annotations:
           summary: '{{ $labels.job }}: alarm {{ $labels.alarm_type }}.'
           runbook: docs/operations/alerts.md#etcdalarm
+      - alert: EtcdDiskFull
+        expr: |
+          oxetcd_disk_full == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }}: the disk is full.'
+          runbook: docs/operations/alerts.md#etcddiskfull
       - alert: EtcdSpaceLow
         expr: |
           (etcd_mvcc_db_total_size_in_use_in_bytes and oxetcd_scrubs_total or etcd_mvcc_db_total_size_in_bytes) / etcd_server_quota_backend_bytes > 0.85

@@ -85,3 +85,29 @@ tests:
         eval_time: 80m
         exp_samples:
           - {labels: '{alertname="EtcdBackupBehind"}', value: 1}
+
+  - name: a full tenant fires only its own alert
+    interval: 1m
+    input_series:
+      - {series: 'grpc_server_handled_total{job="etcd", grpc_method="Put", grpc_code="ResourceExhausted"}', values: 0+60x90}
+      - {series: 'oxetcd_limit_exceeded_total{job="etcd", limit="space"}', values: 0+60x90}
+      - {series: 'oxetcd_limit_enforced{job="etcd", limit="space"}', values: 1x90}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples:
+          - {labels: '{alertname="EtcdLimitExceeded"}', value: 1}
+
+  - name: overload, a full database and a full disk each fire an alert
+    interval: 1m
+    input_series:
+      - {series: 'grpc_server_handled_total{job="etcd", grpc_method="Put", grpc_code="Unknown"}', values: 0+60x90}
+      - {series: 'etcd_debugging_server_alarms{job="etcd", alarm_type="NOSPACE"}', values: 1x90}
+      - {series: 'oxetcd_disk_full{job="etcd", instance="m1"}', values: 1x90}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 80m
+        exp_samples:
+          - {labels: '{alertname="EtcdRequestsFail"}', value: 1}
+          - {labels: '{alertname="EtcdAlarm"}', value: 1}
+          - {labels: '{alertname="EtcdDiskFull"}', value: 1}

@@ -93,11 +93,11 @@ impl Prometheus {
         firing
     }
 
-    /// Repeats `load` until all `expected` alerts fire. Only `tolerated` ones may fire with them.
-    fn expect(&self, expected: &[&str], tolerated: &[&str], load: impl Fn()) {
+    /// Repeats `load` until all `expected` alerts fire. No others may fire with them.
+    fn expect(&self, expected: &[&str], load: impl Fn()) {
         wait_until(&format!("{expected:?} to fire"), || {
             load();
-            let firing = self.firing(&[expected, tolerated].concat());
+            let firing = self.firing(expected);
             expected.iter().all(|name| firing.iter().any(|other| other == name)).then_some(())
         });
     }
@@ -135,12 +135,12 @@ fn each_incident_fires_its_own_alerts() {
     });
 
     fixture.cluster.kill(REPLICA);
-    prometheus.expect(&["EtcdMemberDown"], &[], write);
+    prometheus.expect(&["EtcdMemberDown"], write);
     fixture.cluster.start(REPLICA);
     prometheus.expect_recovery();
 
     fixture.cluster.kill(2);
-    prometheus.expect(&["EtcdMemberDown", "EtcdMajorityInDanger"], &[], write);
+    prometheus.expect(&["EtcdMemberDown", "EtcdMajorityInDanger"], write);
     fixture.cluster.start(2);
     prometheus.expect_recovery();
 
@@ -151,7 +151,7 @@ fn each_incident_fires_its_own_alerts() {
     std::fs::write(&file, "").unwrap();
 
     swap();
-    prometheus.expect(&["EtcdBackupFailing", "EtcdBackupBehind"], &[], write);
+    prometheus.expect(&["EtcdBackupFailing", "EtcdBackupBehind"], write);
     swap();
     prometheus.expect_recovery();
 
@@ -160,15 +160,15 @@ fn each_incident_fires_its_own_alerts() {
     let overfill = || drop(bob.run(&put));
     let is_full = || bob.run(&put).err.contains("exceeded limit \"space\"");
     wait_until("bob to be full", || is_full().then_some(()));
-    prometheus.expect(&["EtcdLimitExceeded"], &["EtcdRequestsFail"], overfill);
+    prometheus.expect(&["EtcdLimitExceeded"], overfill);
     prometheus.expect_recovery();
 
     std::fs::write(fixture.dir.join("limits.yaml"), "limits: 1").unwrap();
-    prometheus.expect(&["EtcdLimitsFileStale"], &[], write);
+    prometheus.expect(&["EtcdLimitsFileStale"], write);
     std::fs::write(fixture.dir.join("limits.yaml"), LIMITS).unwrap();
     prometheus.expect_recovery();
 
     fixture.cluster.kill(1);
     fixture.cluster.kill(2);
-    prometheus.expect(&["EtcdMemberDown", "EtcdMajorityInDanger", "EtcdNoLeader"], &[], || ());
+    prometheus.expect(&["EtcdMemberDown", "EtcdMajorityInDanger", "EtcdNoLeader"], || ());
 }
