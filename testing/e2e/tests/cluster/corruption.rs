@@ -70,7 +70,11 @@ async fn corrupt_member(cluster: &mut Cluster, index: usize) -> (u64, Launch) {
         // timeout.
         assert!(moved.is_ok() || Instant::now() < deadline, "{moved:?}");
     }
-    let server = cluster.members.remove(index);
+    (member_id, stop_and_corrupt(cluster.members.remove(index)))
+}
+
+/// Stops a member and corrupts values in its backend. Returns its launch configuration.
+fn stop_and_corrupt(server: Server) -> Launch {
     let launch = server.launch().clone();
     server.stop();
     let path = launch.data_dir.join("member/snap/db");
@@ -86,7 +90,7 @@ async fn corrupt_member(cluster: &mut Cluster, index: usize) -> (u64, Launch) {
         bytes[offset..offset + CORRUPTED_VALUE.len()].copy_from_slice(CORRUPTED_VALUE)
     });
     oxetcd_e2e::temp::rewrite_backend(&path, &bytes);
-    (member_id, launch)
+    launch
 }
 
 /// Waits for an alarm and asserts that it is a CORRUPT alarm for `member`.
@@ -143,6 +147,33 @@ fn go() -> Option<PathBuf> {
 #[tokio::test]
 async fn periodic_check_detects_corruption() {
     check_runtime_detection(ours(), 0, PERIODIC_CHECK_FLAGS).await;
+}
+
+#[tokio::test]
+async fn periodic_check_exempts_a_replica_but_no_other_learner() {
+    let dir = TempDir::for_cluster("corrupt-learner");
+    let flags = ["--corrupt-check-time=1s", "--max-learners=2"];
+    let cluster = start_cluster(&dir, ours(), &flags).await;
+    let voter = &cluster.members[0];
+
+    let mut learner = Launch::new(&oxetcd_binary(), &dir.join("learner"))
+        .with_flags(&["--name=r1"])
+        .with_flags(&flags);
+    learner.initial_cluster = false;
+    let join = format!("--join={}", voter.launch().peer_url());
+    let replica = learner.clone().with_flags(&["--replica", &join]).try_start().unwrap();
+    let learner_id = id(&status(&replica).await);
+
+    let replica = stop_and_corrupt(replica).spawn();
+    crate::tools::wait_until("the leader to log the mismatch", || {
+        let has_logged = |server: &Server| server.log().contains("the hash of a learner differs");
+        cluster.members.iter().any(has_logged).then_some(())
+    });
+    call::<pb::PutResponse>(voter, request::PUT, &request::put("k", "v")).await.unwrap();
+
+    replica.kill();
+    let _learner = learner.spawn();
+    wait_for_corrupt_alarm(&cluster, learner_id).await;
 }
 
 #[tokio::test]

@@ -326,9 +326,14 @@ fn full_namespace_can_delete_its_pods_and_becomes_writable() {
 
 #[test]
 fn limit_on_bytes_without_compaction_warns_at_startup() {
-    for (flag, warns) in [("--autopilot=false", true), ("--auto-compaction-retention=1h", false)] {
+    for (line, warns) in [
+        ("--autopilot=false", true),
+        ("--autopilot", false),
+        ("--auto-compaction-retention=1h", false),
+        ("--autopilot --auto-compaction-mode=revision --auto-compaction-retention=9", true),
+    ] {
         let dir = TempDir::new("warning");
-        let flags = [flag, "--log-level=info"];
+        let flags: Vec<&str> = line.split(' ').chain(["--log-level=info"]).collect();
         let server = launch(&dir, "prefix: /a/, bytes: 1MiB").with_flags(&flags).start();
 
         wait_until("the limits", || server.log().contains("loaded limits").then_some(()));

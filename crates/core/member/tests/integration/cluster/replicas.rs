@@ -5,11 +5,20 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{LogIndex, MemberId};
 use member::status::{MemberStatus, PeerStatus};
-use member::{Input, Request, Response};
+use member::{Autopilot, Input, Request, Response, Tuning};
 
 /// Starts `voters` and a replica. Returns the cluster, the leader's ID and the replica's ID.
 fn with_replica(voters: &[u64]) -> (Cluster, u64, u64) {
-    let mut cluster = Cluster::new(voters);
+    add_replica(Cluster::new(voters))
+}
+
+/// Like [`with_replica`], with autopilot on all members.
+fn with_replica_and_autopilot(voters: &[u64]) -> (Cluster, u64, u64) {
+    let autopilot = Some(Autopilot { min_history_ms: 1000, ..Autopilot::default() });
+    add_replica(Cluster::with_tuning(Tuning { autopilot, ..Tuning::default() }, 1000, voters))
+}
+
+fn add_replica(mut cluster: Cluster) -> (Cluster, u64, u64) {
     let leader = cluster.leader();
     cluster.connect_all();
     cluster.advance(6000);
@@ -174,4 +183,22 @@ fn replica_over_its_quota_rejects_only_its_own_clients() {
     cluster.advance(1000);
     assert!(cluster.node(leader).member.applied().alarms().is_empty());
     assert_eq!(cluster.hashes().len(), 1);
+}
+
+#[test]
+fn only_a_voter_compacts_for_a_full_tenant() {
+    let (mut cluster, leader, replica) = with_replica_and_autopilot(&[1]);
+    let revision = cluster.put(leader, "k");
+    cluster.advance(1000);
+
+    for (id, compacts) in [(replica, false), (leader, true)] {
+        cluster.node(id).member.on_tenant_full();
+        for _ in 0..400 {
+            cluster.advance(1000);
+            cluster.run_jobs();
+        }
+
+        let compacted = cluster.node(leader).member.applied().compact_revision();
+        assert_eq!(compacted.0 == revision, compacts);
+    }
 }
