@@ -121,6 +121,7 @@ impl AutoMembership {
         cx: Context,
         provenance: &Provenance,
         comparison: &Comparison,
+        max_learners: usize,
     ) -> Option<Proposed> {
         let autopilot = cx.config.tuning.autopilot?;
 
@@ -144,7 +145,7 @@ impl AutoMembership {
             return None;
         }
 
-        self.find_wiped(cx, provenance, comparison)
+        self.find_wiped(cx, provenance, comparison, max_learners)
             .or_else(|| self.find_dead(cx, provenance, autopilot))
             .or_else(|| self.find_stable_learner(cx))
     }
@@ -225,6 +226,7 @@ impl AutoMembership {
         cx: Context,
         provenance: &Provenance,
         comparison: &Comparison,
+        max_learners: usize,
     ) -> Option<Proposed> {
         let candidates = self.removable(cx, provenance, WIPED_SILENT_ROUNDS * round_ms(cx));
         let is_candidate = |id: u64| candidates.iter().any(|(candidate, _)| candidate.0 == id);
@@ -237,6 +239,18 @@ impl AutoMembership {
 
         let mut started = cx.applied.members().into_iter().filter(has_started);
         let member = started.find(|m| is_candidate(m.id) && is_wiped(m.id, &m.peer_ur_ls))?;
+
+        // A voter that could not rejoin keeps its ID, because its volume may only be unmounted.
+        // It is still removed if that leads to a smaller quorum, which tolerates more failures.
+        let voters = &cx.applied.conf_state().voters;
+        let silent_voters = voters.iter().filter(|id| is_candidate(id.0)).count();
+        let keeps_quorum_size = (voters.len() - silent_voters) / 2 == voters.len() / 2;
+
+        let learners = &cx.applied.conf_state().learners;
+        let replicas = learners.iter().filter(|id| self.replicas.contains(*id)).count();
+        if !member.is_learner && keeps_quorum_size && replicas >= max_learners {
+            return None;
+        }
 
         // The context, which Go etcd ignores, tells all members that this URL may rejoin.
         let id = MemberId(member.id);
@@ -408,7 +422,13 @@ impl<T> Member<T> {
         }
 
         let provenance = &self.provenance_state.provenance;
-        let change = self.auto_membership.tick_round(context!(self), provenance, &self.comparison);
+        let max_learners = self.files.store.max_learners;
+        let change = self.auto_membership.tick_round(
+            context!(self),
+            provenance,
+            &self.comparison,
+            max_learners,
+        );
         if let Some(proposed) = change {
             self.propose_automatic(proposed);
         }

@@ -227,7 +227,8 @@ impl std::fmt::Display for Obstacle {
                 f,
                 "member {id:x} has run at this peer URL, but its data is missing; the leader \
                  replaces it once that member is silent and the URL leads to this process. If the \
-                 member still runs, this machine is a copy: give it its own name and peer URL"
+                 member still runs, this machine is a copy: give it its own name and peer URL. \
+                 If replicas use all of --max-learners, remove one of them"
             ),
             Obstacle::LeaderCannotReplace(id) => write!(
                 f,

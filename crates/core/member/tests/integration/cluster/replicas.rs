@@ -202,3 +202,21 @@ fn only_a_voter_compacts_for_a_full_tenant() {
         assert_eq!(compacted.0 == revision, compacts);
     }
 }
+
+#[test]
+fn wiped_voter_without_a_learner_slot_is_removed_only_for_a_smaller_quorum() {
+    for voters in [&[1, 2, 3][..], &[1, 2, 3, 4]] {
+        let (mut cluster, leader, _) = with_replica_and_autopilot(voters);
+        cluster.advance(1000);
+
+        let wiped = leader % 3 + 1;
+        cluster.isolated.insert(wiped);
+        for _ in 0..30 {
+            let statuses = [(MemberId(wiped), PeerStatus::Joining { replaces: url(wiped) })];
+            cluster.handle(leader, Input::Statuses(statuses.into()));
+            cluster.advance(1000);
+        }
+
+        assert_eq!(cluster.node(leader).member.applied().conf_state().voters.len(), 3);
+    }
+}
