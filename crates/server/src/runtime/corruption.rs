@@ -182,7 +182,9 @@ impl Checker {
             responses.insert(MemberId(peer.id), response);
 
             // A silent learner may be a replica, and must not make the check inconclusive.
-            if peer.is_learner && (response.is_none() || self.is_replica(&peer.peer_ur_ls).await) {
+            if peer.is_learner
+                && (response.is_none() || self.may_be_replica(&peer.peer_ur_ls).await)
+            {
                 replicas.push(MemberId(peer.id));
             }
         }
@@ -198,14 +200,14 @@ impl Checker {
         responses
     }
 
-    /// Returns whether the peer at `urls` reports that it runs with `--replica`.
-    async fn is_replica(&self, urls: &[String]) -> bool {
+    /// Returns whether the peer at `urls` runs with `--replica`, or does not respond.
+    async fn may_be_replica(&self, urls: &[String]) -> bool {
         for url in Url::parse_list(urls.iter().map(String::as_str)).unwrap_or_default() {
-            if let Ok(Some(status)) = super::forward::status(&self.client, &url).await {
-                return status.into_running().is_some_and(|member| member.is_replica);
+            if let Ok(status) = super::forward::status(&self.client, &url).await {
+                return status.is_some_and(|s| s.into_running().is_none_or(|m| m.is_replica));
             }
         }
-        false
+        true
     }
 
     async fn fetch(&self, urls: &[String], revision: Revision) -> Option<PeerHash> {
