@@ -57,7 +57,8 @@ impl From<Error> for Blocked {
             Blocked::Fail(rpc_error(error))
         } else if error.is(&E::TooManyLearners) {
             Blocked::Wait(format!(
-                "{error}; if etcdctl member list shows a learner with a wrong peer URL, remove it"
+                "{error}; if etcdctl member list shows a learner with a wrong peer URL, remove it; \
+                 if replicas use all of --max-learners, remove one of them"
             ))
         } else {
             Blocked::Wait(error.to_string())
