@@ -51,9 +51,12 @@ const NO_LEADER_MAX: u32 = 3;
 /// TLS handshake across continents, so that a burst of new clients does not close each other's
 /// connections.
 const IDLE_GRACE: Duration = Duration::from_secs(2);
-/// Least memory of an idle connection, in bytes. What TLS adds to it is measured as the process's
-/// own memory, because an estimate that is too high would refuse requests while memory is free.
-const CONNECTION_BYTES: usize = 16 << 10;
+/// Memory of an idle connection in bytes, without and with TLS. These are lower bounds, because a
+/// high estimate would refuse requests while memory is free. The accountant measures the rest.
+const PLAIN_CONNECTION_BYTES: usize = 16 << 10;
+const TLS_CONNECTION_BYTES: usize = 24 << 10;
+/// Memory of a connection during its TLS handshake, in bytes.
+const HANDSHAKE_BYTES: usize = 48 << 10;
 /// Delay before retrying after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -178,6 +181,8 @@ pub async fn accept(
     threads: &[mpsc::UnboundedSender<Connection>],
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
+    let is_plain = matches!(security, Security::Plain);
+    let connection_bytes = if is_plain { PLAIN_CONNECTION_BYTES } else { HANDSHAKE_BYTES };
     let security = Arc::new(security);
 
     for thread in threads.iter().cycle() {
@@ -208,7 +213,7 @@ pub async fn accept(
 
         // A holder this small is never refused. Larger ones yield to it.
         let mut memory = Reservation::new(&owner);
-        let _ = memory.hold(Purpose::State, CONNECTION_BYTES);
+        let _ = memory.hold(Purpose::State, connection_bytes);
 
         let security = security.clone();
         let connection = Connection { stream, protocols, security, slot, memory };
@@ -367,7 +372,7 @@ impl Builders {
 impl<M: MemberApi> Server<M> {
     /// Performs the TLS handshake, if any, and serves HTTP until the connection closes.
     async fn serve_connection(self, connection: Connection, watcher: Watcher) {
-        let Connection { stream, protocols, security, slot, memory } = connection;
+        let Connection { stream, protocols, security, slot, mut memory } = connection;
 
         let mut stop = self.state.stop.clone();
         let secured = tokio::select! {
@@ -377,6 +382,9 @@ impl<M: MemberApi> Server<M> {
             _ = stop.wait_for(|stop| *stop) => return,
         };
         let Some(Secured { io: stream, conn }) = secured else { return };
+
+        let bytes = if conn.is_encrypted { TLS_CONNECTION_BYTES } else { PLAIN_CONNECTION_BYTES };
+        let _ = memory.hold(Purpose::State, bytes);
 
         // Go etcd serves TLS connections with net/http, which does not limit pings.
         let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());
