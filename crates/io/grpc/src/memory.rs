@@ -71,6 +71,11 @@ pub fn measure(target: usize, resident: usize, fixed: usize) -> bool {
     })
 }
 
+/// See [`Accountant::is_overdrawn`].
+pub(crate) fn is_overdrawn() -> bool {
+    with_accountant(|accountant| accountant.is_overdrawn())
+}
+
 /// Memory that a connection holds, which is released on drop.
 #[derive(Debug, Default)]
 pub struct Reservation {

@@ -55,8 +55,11 @@ const IDLE_GRACE: Duration = Duration::from_secs(2);
 /// high estimate would refuse requests while memory is free. The accountant measures the rest.
 const PLAIN_CONNECTION_BYTES: usize = 16 << 10;
 const TLS_CONNECTION_BYTES: usize = 24 << 10;
-/// Memory of a connection during its TLS handshake, in bytes.
+/// Memory of a connection during its TLS handshake, in bytes. This is a high estimate, because
+/// thousands can be accepted before any has allocated memory that could be measured.
 const HANDSHAKE_BYTES: usize = 48 << 10;
+/// Delay after an accept for which other connections must close.
+const EVICTION_PAUSE: Duration = Duration::from_millis(2);
 /// Delay before retrying after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -218,6 +221,11 @@ pub async fn accept(
         let security = security.clone();
         let connection = Connection { stream, protocols, security, slot, memory };
         thread.send(connection).map_err(io::Error::other)?;
+
+        // Accepting is cheaper than closing, so a flood would otherwise outrun its evictions.
+        if crate::memory::is_overdrawn() {
+            tokio::time::sleep(EVICTION_PAUSE).await;
+        }
     }
 
     Ok(())

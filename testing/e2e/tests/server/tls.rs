@@ -1079,6 +1079,28 @@ fn idle_connections_are_not_closed_while_memory_is_free() {
 }
 
 #[test]
+fn flood_of_abandoned_handshakes_stays_below_the_memory_limit() {
+    oxetcd_e2e::long_test!();
+    let pki = Pki::new("tls-hellos");
+    let launch = pki.launch(&oxetcd_binary(), "data", &pki.server_flags());
+    let server = launch.with_flags(&["--memory-limit=128MiB"]).start();
+
+    let mut hello = Vec::new();
+    dial(&pki, &pki.client, &server, rustls::ALL_VERSIONS).conn.write_tls(&mut hello).unwrap();
+
+    let mut abandoned = Vec::new();
+    for _ in 0..9000 {
+        let mut socket = TcpStream::connect(server.client_address()).unwrap();
+        let _ = socket.write_all(&hello);
+        abandoned.push(socket);
+    }
+
+    let response = post_over_tls(&pki, &pki.client, &server, "/v3/maintenance/status", "{}");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert!(server.memory_peak_kib() < 128 << 10, "{} KiB", server.memory_peak_kib());
+}
+
+#[test]
 fn gateway_works_with_server_only_certificate() {
     let pki = Pki::new("tls-gateway");
     let server_only = pki.ca.issue(&CertSpec {

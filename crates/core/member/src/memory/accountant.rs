@@ -216,6 +216,11 @@ impl<C: Connection, W> Accountant<C, W> {
         self.used() > self.capacity || self.front().is_some()
     }
 
+    /// Returns whether small connections have used up the reserve, so that some are being closed.
+    pub fn is_overdrawn(&self) -> bool {
+        self.used() > self.reserve_end()
+    }
+
     /// Returns the decisions since the last call. Any method that changes the state can make some.
     pub fn take_decisions(&mut self) -> Vec<Decision<C, W>> {
         std::mem::take(&mut self.decisions)
@@ -428,16 +433,19 @@ impl<C: Connection, W> Accountant<C, W> {
         are_enough
     }
 
-    /// Closes the largest holders if small connections have used up the reserve. Running requests
-    /// are left out, because closing every connection would not free their memory.
+    /// Leaves out running requests, because closing every connection would not free their memory.
+    fn reserve_end(&self) -> usize {
+        self.capacity + 2 * self.margin() + self.total.work
+    }
+
+    /// Closes the largest holders if small connections have used up the reserve.
     fn restore_reserve(&mut self) {
-        let limit = self.capacity + 2 * self.margin() + self.total.work;
-        if self.used() <= limit {
+        if !self.is_overdrawn() {
             return;
         }
 
         // Free some more, so that each new connection does not repeat the search.
-        let (holders, _) = self.largest_holders(limit - self.margin() / 2, |_| true);
+        let (holders, _) = self.largest_holders(self.reserve_end() - self.margin() / 2, |_| true);
         self.close(holders);
     }
 
