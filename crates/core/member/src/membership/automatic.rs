@@ -237,20 +237,19 @@ impl AutoMembership {
             _ => false,
         };
 
-        let mut started = cx.applied.members().into_iter().filter(has_started);
-        let member = started.find(|m| is_candidate(m.id) && is_wiped(m.id, &m.peer_ur_ls))?;
+        let mut wiped = cx.applied.members();
+        wiped.retain(|m| has_started(m) && is_candidate(m.id) && is_wiped(m.id, &m.peer_ur_ls));
 
         // A voter that could not rejoin keeps its ID, because its volume may only be unmounted.
         // It is still removed if that leads to a smaller quorum, which tolerates more failures.
         let voters = &cx.applied.conf_state().voters;
-        let silent_voters = voters.iter().filter(|id| is_candidate(id.0)).count();
-        let keeps_quorum_size = (voters.len() - silent_voters) / 2 == voters.len() / 2;
+        let wiped_voters = wiped.iter().filter(|member| !member.is_learner).count();
+        let keeps_quorum_size = (voters.len() - wiped_voters) / 2 == voters.len() / 2;
 
         let learners = &cx.applied.conf_state().learners;
         let replicas = learners.iter().filter(|id| self.replicas.contains(*id)).count();
-        if !member.is_learner && keeps_quorum_size && replicas >= max_learners {
-            return None;
-        }
+        let keeps_voters = keeps_quorum_size && replicas >= max_learners;
+        let member = wiped.iter().find(|member| member.is_learner || !keeps_voters)?;
 
         // The context, which Go etcd ignores, tells all members that this URL may rejoin.
         let id = MemberId(member.id);
