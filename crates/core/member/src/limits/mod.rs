@@ -152,10 +152,12 @@ impl Limiter {
             let client = rule.client_of(requester).map(str::as_bytes);
             let Some(subject) = prefix.or(client) else { continue };
 
-            let violation =
-                Violation { rule, resource: Resource::Requests, max: PASSES_MAX, subject };
+            // Metrics and reports have a row only for the resources that the rule limits.
+            let Some(&(resource, max)) = rule.maximums.first() else { continue };
+            let violation = Violation { rule, resource, max, subject };
             if let Err(refusal) = self.excesses.record(now_ms, &violation) {
-                return Err(Refusal { error: excess::too_many_passes(rule), ..refusal });
+                let error = excess::too_many_passes(rule);
+                return Err(Refusal { error, counts_history: false, ..refusal });
             }
         }
         Ok(())

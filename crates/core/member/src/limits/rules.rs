@@ -94,6 +94,16 @@ impl Rule {
         Some(Scope { name: name.to_vec(), is_prefix })
     }
 
+    /// Returns the first of the rule's scopes in a range, which may start before its prefix.
+    pub(super) fn first_scope_in(&self, key: &[u8], range_end: &[u8]) -> Option<Scope> {
+        let (Selector::Prefix(prefix) | Selector::EachChildOf(prefix)) = &self.selector else {
+            return None;
+        };
+
+        let reaches_prefix = range_end == [0] || range_end > prefix.as_bytes();
+        self.scope_of(if reaches_prefix { key.max(prefix.as_bytes()) } else { key })
+    }
+
     /// Returns whether `scope` is one of the rule's subjects.
     pub(super) fn governs(&self, scope: &Scope) -> bool {
         self.locate(&scope.name) == Some((&scope.name, scope.is_prefix))

@@ -62,7 +62,7 @@ impl<'a> Visit<'a> {
 pub(super) struct Scan {
     /// The highest number of visits that include the same key.
     pub passes: u64,
-    /// The limited scopes in which a visit starts.
+    /// The first scope of each visit under each rule.
     pub scopes: BTreeSet<Scope>,
     /// The cost in the applied state, in keys.
     keys: u64,
@@ -83,7 +83,9 @@ impl Scan {
 
             scan.keys += visit.stored_keys(applied);
             scan.ranges += u64::from(!visit.range_end.is_empty());
-            scan.scopes.extend(rules.iter().filter_map(|rule| rule.scope_of(visit.key)));
+            scan.scopes.extend(
+                rules.iter().filter_map(|rule| rule.first_scope_in(visit.key, visit.range_end)),
+            );
         }
         scan
     }
@@ -91,6 +93,8 @@ impl Scan {
     /// Returns the number of requests that the scan counts as, if the `pending` puts precede it.
     pub fn requests(&self, pending: impl Iterator<Item = Addition>) -> u64 {
         let pending_keys: u64 = pending.map(|added| added.puts + added.bytes / BYTES_PER_KEY).sum();
+
+        // Only ranges can pass over those puts, so a compare-and-swap does not pay for them.
         (self.keys + pending_keys * self.passes.min(self.ranges)) / KEYS_PER_REQUEST
     }
 }
