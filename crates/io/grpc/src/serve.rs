@@ -57,7 +57,7 @@ const PLAIN_CONNECTION_BYTES: usize = 16 << 10;
 const TLS_CONNECTION_BYTES: usize = 24 << 10;
 /// Memory of a connection during its TLS handshake, in bytes. This is a high estimate, because
 /// thousands can be accepted before any has allocated memory that could be measured.
-const HANDSHAKE_BYTES: usize = 48 << 10;
+const TLS_HANDSHAKE_BYTES: usize = 48 << 10;
 /// Delay after an accept for which other connections must close.
 const EVICTION_PAUSE: Duration = Duration::from_millis(2);
 /// Delay before retrying after a failed accept.
@@ -185,7 +185,7 @@ pub async fn accept(
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let is_plain = matches!(security, Security::Plain);
-    let connection_bytes = if is_plain { PLAIN_CONNECTION_BYTES } else { HANDSHAKE_BYTES };
+    let connection_bytes = if is_plain { PLAIN_CONNECTION_BYTES } else { TLS_HANDSHAKE_BYTES };
     let security = Arc::new(security);
 
     for thread in threads.iter().cycle() {

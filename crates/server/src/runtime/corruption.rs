@@ -203,8 +203,11 @@ impl Checker {
     /// Returns whether the peer at `urls` runs with `--replica`, or does not respond.
     async fn may_be_replica(&self, urls: &[String]) -> bool {
         for url in Url::parse_list(urls.iter().map(String::as_str)).unwrap_or_default() {
-            if let Ok(status) = super::forward::status(&self.client, &url).await {
-                return status.is_some_and(|s| s.into_running().is_none_or(|m| m.is_replica));
+            match super::forward::status(&self.client, &url).await {
+                Ok(Some(member::status::PeerStatus::Running(peer))) => return peer.is_replica,
+                // A Go etcd member has no status.
+                Ok(None) => return false,
+                Ok(Some(_)) | Err(_) => {}
             }
         }
         true

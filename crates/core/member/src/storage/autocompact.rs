@@ -33,8 +33,8 @@ pub enum Policy {
 pub struct AutoCompactor {
     policy: Policy,
     next_ms: u64,
-    /// Time of the last successful compaction, or of startup. Periodic mode measures its wait from
-    /// here.
+    /// Time of the last compaction that this compactor has caused, or of startup. Periodic mode
+    /// measures its wait from here.
     last_ms: u64,
     /// Whether a compaction has been attempted. The first attempt waits for the whole retention
     /// period, or in revision mode for `REVISION_FIRST_CHECK_MS`.
