@@ -132,7 +132,7 @@ pub async fn relay(
     relay: impl Relay,
 ) {
     let builder = Arc::new(builder(&limits));
-    let handshakes = tls::HandshakeLimiter::default();
+    let handshakes = tls::HandshakeLimiter::without_eviction();
 
     while let Some(connection) = connections.recv().await {
         let server = Server {
@@ -156,10 +156,11 @@ struct Server<R> {
 
 impl<R: Relay> Server<R> {
     async fn serve_connection(self, connection: Connection) {
-        let Connection { stream, security, slot, memory, .. } = connection;
+        let Connection { stream, security, slot, mut memory, .. } = connection;
+        let owner = memory.owner().clone();
         let secured = tokio::select! {
-            secured = security.accept(stream, &self.handshakes) => secured,
-            () = std::future::poll_fn(|cx| memory.owner().poll_closed(cx)) => None,
+            secured = security.accept(stream, &self.handshakes, &mut memory) => secured,
+            () = std::future::poll_fn(|cx| owner.poll_closed(cx)) => None,
         };
         let Some(secured) = secured else { return };
         let is_encrypted = secured.conn.is_encrypted;
@@ -170,7 +171,6 @@ impl<R: Relay> Server<R> {
         let stream = PolicyStream::new(stream, min_time, remote).admitted(slot, memory);
 
         let relay = self.relay;
-        let owner = stream.owner();
         let service = service_fn(move |mut request: Request<Incoming>| {
             // The handler does the same for other requests, once their body begins.
             if request.body().is_end_stream() {

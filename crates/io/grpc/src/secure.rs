@@ -3,6 +3,7 @@
 
 use crate::conn_policy::PREFACE_TIMEOUT;
 use crate::dispatch::ConnectionInfo;
+use crate::memory::{Purpose, Reservation};
 use crate::serve::Stream;
 use futures_util::future::BoxFuture;
 use member::access::Origin;
@@ -17,6 +18,13 @@ use tokio::time::timeout;
 
 /// First byte of a TLS connection: a handshake record.
 const HANDSHAKE: u8 = 0x16;
+/// Memory of an idle connection in bytes, without and with TLS. These are lower bounds, because a
+/// high estimate would refuse requests while memory is free. The accountant measures the rest.
+const PLAIN_CONNECTION_BYTES: usize = 16 << 10;
+const TLS_CONNECTION_BYTES: usize = 24 << 10;
+/// Memory of a TLS handshake without its ClientHello, in bytes. This is a high estimate, because
+/// thousands can be accepted before any has allocated memory that could be measured.
+const TLS_HANDSHAKE_BYTES: usize = 48 << 10;
 
 /// How a listener's connections are secured.
 #[derive(Clone)]
@@ -116,6 +124,14 @@ impl Socket for UnixStream {
 }
 
 impl Security {
+    /// Returns the memory to reserve for a connection that has just been accepted, in bytes.
+    pub(crate) fn initial_bytes(&self) -> usize {
+        match self {
+            Security::Plain | Security::Either(_) => PLAIN_CONNECTION_BYTES,
+            Security::Tls(_) => TLS_HANDSHAKE_BYTES,
+        }
+    }
+
     /// Registers `stream` with the current runtime, and performs the TLS handshake if needed.
     /// Returns `None` if the client disconnected or was rejected. Rejections are logged.
     ///
@@ -124,6 +140,7 @@ impl Security {
         &'a self,
         stream: Stream,
         handshakes: &'a HandshakeLimiter,
+        memory: &'a mut Reservation,
     ) -> BoxFuture<'a, Option<Secured>> {
         let log = |e: io::Error| tracing::warn!(error = %e, "failed to serve a client connection");
 
@@ -131,29 +148,32 @@ impl Security {
             match stream {
                 Stream::Tcp(stream) => {
                     let socket = TcpStream::from_std(stream).map_err(log).ok()?;
-                    self.secure(socket, handshakes).await
+                    self.secure(socket, handshakes, memory).await
                 }
                 Stream::Unix(stream) => {
                     let socket = UnixStream::from_std(stream).map_err(log).ok()?;
-                    self.secure(socket, handshakes).await
+                    self.secure(socket, handshakes, memory).await
                 }
             }
         })
     }
 
-    async fn secure<S: Socket>(&self, stream: S, handshakes: &HandshakeLimiter) -> Option<Secured> {
+    async fn secure<S: Socket>(
+        &self,
+        stream: S,
+        handshakes: &HandshakeLimiter,
+        memory: &mut Reservation,
+    ) -> Option<Secured> {
         match self {
             Security::Plain => Some(Secured::plain(stream)),
-            Security::Tls(policy) => policy.accept(stream, handshakes).await,
+            Security::Tls(policy) => policy.accept(stream, handshakes, memory).await,
             Security::Either(policy) => {
-                let first_byte = timeout(PREFACE_TIMEOUT, stream.peek());
-                match handshakes.await_first_message(first_byte).await {
-                    Ok(Ok(Ok(Some(HANDSHAKE)))) => policy.accept(stream, handshakes).await,
-                    Ok(Ok(Ok(Some(_)))) => Some(Secured::plain(stream)),
+                match timeout(PREFACE_TIMEOUT, stream.peek()).await {
+                    Ok(Ok(Some(HANDSHAKE))) => policy.accept(stream, handshakes, memory).await,
+                    Ok(Ok(Some(_))) => Some(Secured::plain(stream)),
                     // The client disconnected.
-                    Ok(Ok(Ok(None) | Err(_))) => None,
-                    // The client timed out, or was evicted in favor of newer connections.
-                    Ok(Err(_)) | Err(_) => {
+                    Ok(Ok(None) | Err(_)) => None,
+                    Err(_elapsed) => {
                         metrics::Limit::SilentConnection.report();
                         None
                     }
@@ -175,12 +195,26 @@ fn certificate_name(names: &tls::CertNames) -> Option<String> {
 }
 
 impl TlsPolicy {
-    async fn accept<S: Socket>(&self, stream: S, handshakes: &HandshakeLimiter) -> Option<Secured> {
+    async fn accept<S: Socket>(
+        &self,
+        stream: S,
+        handshakes: &HandshakeLimiter,
+        memory: &mut Reservation,
+    ) -> Option<Secured> {
         let remote = stream.remote();
         let local = stream.local();
 
-        let result = match self.server.handshake(stream, handshakes).await {
+        // An unfinished handshake is in transit, so it yields to requests if it stalls.
+        let mut held_bytes = TLS_HANDSHAKE_BYTES;
+        let _ = memory.hold(Purpose::Transit, held_bytes);
+        let reserve = |bytes| {
+            held_bytes += bytes;
+            memory.hold(Purpose::Transit, held_bytes).map_err(|_| io::ErrorKind::OutOfMemory.into())
+        };
+
+        let result = match self.server.handshake(stream, handshakes, reserve).await {
             Ok(stream) => {
+                memory.set(Purpose::State, TLS_CONNECTION_BYTES);
                 let admitted = self.admit(&stream, remote).await;
                 admitted.map(|conn| (stream, ConnectionInfo { local, ..conn }))
             }

@@ -51,13 +51,6 @@ const NO_LEADER_MAX: u32 = 3;
 /// TLS handshake across continents, so that a burst of new clients does not close each other's
 /// connections.
 const IDLE_GRACE: Duration = Duration::from_secs(2);
-/// Memory of an idle connection in bytes, without and with TLS. These are lower bounds, because a
-/// high estimate would refuse requests while memory is free. The accountant measures the rest.
-const PLAIN_CONNECTION_BYTES: usize = 16 << 10;
-const TLS_CONNECTION_BYTES: usize = 24 << 10;
-/// Memory of a connection during its TLS handshake, in bytes. This is a high estimate, because
-/// thousands can be accepted before any has allocated memory that could be measured.
-const TLS_HANDSHAKE_BYTES: usize = 48 << 10;
 /// Delay after an accept for which other connections must close.
 const EVICTION_PAUSE: Duration = Duration::from_millis(2);
 /// Delay before retrying after a failed accept.
@@ -184,8 +177,6 @@ pub async fn accept(
     threads: &[mpsc::UnboundedSender<Connection>],
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let is_plain = matches!(security, Security::Plain);
-    let connection_bytes = if is_plain { PLAIN_CONNECTION_BYTES } else { TLS_HANDSHAKE_BYTES };
     let security = Arc::new(security);
 
     for thread in threads.iter().cycle() {
@@ -216,7 +207,7 @@ pub async fn accept(
 
         // A holder this small is never refused. Larger ones yield to it.
         let mut memory = Reservation::new(&owner);
-        let _ = memory.hold(Purpose::State, connection_bytes);
+        let _ = memory.hold(Purpose::State, security.initial_bytes());
 
         let security = security.clone();
         let connection = Connection { stream, protocols, security, slot, memory };
@@ -279,7 +270,7 @@ pub async fn serve<M: MemberApi>(
         stop: stop.clone(),
     };
     let builders = Arc::new(Builders::new(&limits));
-    let handshakes = tls::HandshakeLimiter::default();
+    let handshakes = tls::HandshakeLimiter::without_eviction();
     let server = Server { builders, state: Arc::new(state), handshakes };
 
     loop {
@@ -383,16 +374,14 @@ impl<M: MemberApi> Server<M> {
         let Connection { stream, protocols, security, slot, mut memory } = connection;
 
         let mut stop = self.state.stop.clone();
+        let owner = memory.owner().clone();
         let secured = tokio::select! {
             biased;
-            secured = security.accept(stream, &self.handshakes) => secured,
-            () = std::future::poll_fn(|cx| memory.owner().poll_closed(cx)) => return,
+            () = std::future::poll_fn(|cx| owner.poll_closed(cx)) => return,
+            secured = security.accept(stream, &self.handshakes, &mut memory) => secured,
             _ = stop.wait_for(|stop| *stop) => return,
         };
         let Some(Secured { io: stream, conn }) = secured else { return };
-
-        let bytes = if conn.is_encrypted { TLS_CONNECTION_BYTES } else { PLAIN_CONNECTION_BYTES };
-        let _ = memory.hold(Purpose::State, bytes);
 
         // Go etcd serves TLS connections with net/http, which does not limit pings.
         let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());

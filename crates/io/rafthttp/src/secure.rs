@@ -162,8 +162,11 @@ impl Acceptor for TlsAcceptor {
     fn accept(&self, raw: BoxedIo, remote: Option<SocketAddr>) -> Connecting {
         let inner = self.0.clone();
         Box::pin(async move {
-            let stream =
-                inner.server.handshake(raw, &inner.limiter).await.map_err(io::Error::other)?;
+            let stream = inner
+                .server
+                .handshake(raw, &inner.limiter, |_| Ok(()))
+                .await
+                .map_err(io::Error::other)?;
 
             let cert_names = tls::peer_cert_names(&stream);
             if let Some(reverse_lookup) = &inner.addresses

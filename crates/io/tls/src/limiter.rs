@@ -1,8 +1,7 @@
 //! Per-thread limits that keep TLS handshakes from starving other work.
 //!
-//! The number of connections that have not sent any data is bounded, and the oldest is evicted when
-//! the limit is reached. Legitimate clients send data immediately, so this only stops idle
-//! connections from using up the connection limit.
+//! By default, the number of connections that have not sent any data is bounded, and the oldest is
+//! evicted when the limit is reached. That suits the peer port, which has few legitimate clients.
 //!
 //! One handshake step takes up to a millisecond of CPU, so a thousand simultaneous clients could
 //! block a thread for a second. Only a few steps therefore run before other tasks get to run. A
@@ -29,7 +28,7 @@ const PENDING_MAX: usize = 256;
 #[derive(Clone, Debug)]
 pub struct HandshakeLimiter {
     steps: Arc<Semaphore>,
-    pending: Arc<Mutex<PendingConnections>>,
+    pending: Option<Arc<Mutex<PendingConnections>>>,
 }
 
 #[derive(Debug, Default)]
@@ -44,7 +43,7 @@ pub struct Evicted;
 
 impl Default for HandshakeLimiter {
     fn default() -> HandshakeLimiter {
-        HandshakeLimiter { steps: Arc::new(Semaphore::new(STEPS_MAX)), pending: Arc::default() }
+        HandshakeLimiter { pending: Some(Arc::default()), ..HandshakeLimiter::without_eviction() }
     }
 }
 
@@ -61,13 +60,19 @@ impl Drop for PendingGuard<'_> {
 }
 
 impl HandshakeLimiter {
+    /// Creates a limiter that evicts no connection, for a caller that limits their memory itself.
+    pub fn without_eviction() -> HandshakeLimiter {
+        HandshakeLimiter { steps: Arc::new(Semaphore::new(STEPS_MAX)), pending: None }
+    }
+
     /// Awaits `first`, which reads a client's first message.
     ///
     /// # Errors
     /// Fails if newer connections evict this one in the meantime.
     pub async fn await_first_message<F: Future>(&self, first: F) -> Result<F::Output, Evicted> {
-        let (id, evicted) = self.pending.lock().enter();
-        let _guard = PendingGuard { pending: &self.pending, id };
+        let Some(pending) = &self.pending else { return Ok(first.await) };
+        let (id, evicted) = pending.lock().enter();
+        let _guard = PendingGuard { pending, id };
 
         tokio::select! {
             biased;
@@ -240,7 +245,7 @@ mod tests {
         let mut waiting = waiting.into_iter();
         let oldest = waiting.next().expect("tasks were spawned");
         assert_eq!(oldest.await.expect("task panicked"), Err(Evicted));
-        assert_eq!(limiter.pending.lock().waiting.len(), PENDING_MAX);
+        assert_eq!(limiter.pending.as_ref().unwrap().lock().waiting.len(), PENDING_MAX);
 
         for task in waiting {
             task.abort();

@@ -115,7 +115,8 @@ impl Server {
 
     /// Performs the server handshake with a 10 second timeout. `limiter` schedules the
     /// CPU-intensive steps. A handshake that is waiting for its client does not hold up other
-    /// handshakes.
+    /// handshakes. `reserve` gets each further number of bytes that buffering the ClientHello
+    /// takes, and may end the handshake with an error.
     ///
     /// # Errors
     /// Fails if the handshake does not complete. For TLS errors, the client has been sent an alert.
@@ -123,6 +124,7 @@ impl Server {
         &self,
         stream: S,
         limiter: &HandshakeLimiter,
+        reserve: impl FnMut(usize) -> io::Result<()>,
     ) -> Result<ServerStream<S>, Rejected>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -130,7 +132,7 @@ impl Server {
         let mut server_name = String::new();
         let report = Arc::<VerifyReport>::default();
 
-        let accepting = self.accept(stream, limiter, &mut server_name, &report);
+        let accepting = self.accept(stream, limiter, reserve, &mut server_name, &report);
         let error = match timeout(HANDSHAKE_TIMEOUT, accepting).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(e)) => e,
@@ -152,13 +154,14 @@ impl Server {
         &self,
         stream: S,
         limiter: &HandshakeLimiter,
+        mut reserve: impl FnMut(usize) -> io::Result<()>,
         server_name: &mut String,
         report: &Arc<VerifyReport>,
     ) -> io::Result<ServerStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let first = limiter.await_first_message(sni::read_hello(stream)).await;
+        let first = limiter.await_first_message(sni::read_hello(stream, &mut reserve)).await;
         let (hello, stream) = first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
         *server_name = hello.client_hello().server_name().unwrap_or_default().to_owned();
 

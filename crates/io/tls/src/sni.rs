@@ -57,7 +57,10 @@ impl<S> MaskedStream<S> {
 /// # Errors
 /// Fails if the stream fails or ends, or if the message is invalid. For an invalid message, the
 /// client is sent an alert.
-pub(crate) async fn read_hello<S>(inner: S) -> io::Result<(Accepted, MaskedStream<S>)>
+pub(crate) async fn read_hello<S>(
+    inner: S,
+    reserve: &mut impl FnMut(usize) -> io::Result<()>,
+) -> io::Result<(Accepted, MaskedStream<S>)>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -72,6 +75,9 @@ where
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
+        // Both rustls and `reads` keep a copy.
+        reserve(2 * count + size_of::<Vec<u8>>())?;
         reads.push(buffer[..count].to_vec());
         let mut outcome = feed(&mut acceptor, &buffer[..count])?;
 

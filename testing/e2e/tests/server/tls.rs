@@ -982,8 +982,6 @@ fn silent_connections_do_not_block_other_clients() {
     for n in 0..5 {
         ctl_ok(&etcdctl, dir, &url, &pki.client_flags(&pki.client), &format!("put k {n}"));
     }
-    // The server limits pending handshakes by closing the oldest connection.
-    assert_logged(&server, "too many connections have not started a TLS handshake");
     // The server must still close a connection that sends non-TLS data while the idle connections
     // remain open. Check the socket rather than the log, because the server drops repeated log
     // lines.
@@ -995,7 +993,24 @@ fn silent_connections_do_not_block_other_clients() {
     let is_closed =
         ended.as_ref().map_or_else(|e| e.kind() == std::io::ErrorKind::ConnectionReset, |_| true);
     assert!(is_closed && !received.starts_with(b"HTTP"), "{ended:?} {received:?}");
-    drop(silent);
+
+    // The handshake timeout closes the silent connections.
+    let mut oldest = &silent[0];
+    oldest.set_read_timeout(Some(CLUSTER_TIMEOUT)).expect("failed to set the read timeout");
+    assert_eq!(oldest.read(&mut [0]).expect("the connection is still open"), 0);
+}
+
+#[test]
+fn burst_of_clients_may_connect_before_any_sends_its_hello() {
+    oxetcd_e2e::long_test!();
+    let pki = Pki::new("tls-burst");
+    let server = pki.launch(&oxetcd_binary(), "data", &pki.server_flags()).start();
+
+    let mut first = dial(&pki, &pki.client, &server, rustls::ALL_VERSIONS);
+    let _others = Vec::from_iter((0..600).map(|_| TcpStream::connect(server.client_address())));
+    post_over_tls(&pki, &pki.client, &server, "/v3/maintenance/status", "{}");
+
+    first.conn.complete_io(&mut first.sock).expect("the first client was evicted");
 }
 
 type Version = &'static rustls::SupportedProtocolVersion;

@@ -160,6 +160,8 @@ pub struct Accountant<C, W> {
     accounts: BTreeMap<u32, Account<C, W>>,
     /// The IDs of the accounts whose queue is not empty.
     waiting: BTreeSet<u32>,
+    /// The [`Balance::closable`] of the connections that must close.
+    closing_bytes: usize,
     last_ticket: u64,
     /// Number of reviews since a waiting request has last started.
     stuck_reviews: u32,
@@ -177,6 +179,7 @@ impl<C, W> Default for Accountant<C, W> {
             hosts: BTreeMap::new(),
             accounts: BTreeMap::new(),
             waiting: BTreeSet::new(),
+            closing_bytes: 0,
             last_ticket: 0,
             stuck_reviews: 0,
             decisions: Vec::new(),
@@ -413,6 +416,7 @@ impl<C: Connection, W> Accountant<C, W> {
 
     /// Closes holders until `bytes` more for `connection` fit in `limit`, and returns whether that
     /// succeeded. Only a client that holds twice as much yields, so equals leave each other be.
+    /// The unfinished handshakes of the connection's own host yield too.
     fn displace(&mut self, connection: &C, bytes: usize, limit: usize) -> bool {
         let of_host = self.host_balance_of(connection).used() + bytes;
         let of_connection = self.balance_of(connection).used() + bytes;
@@ -421,7 +425,8 @@ impl<C: Connection, W> Accountant<C, W> {
 
         let (holders, are_enough) = self.largest_holders(limit.saturating_sub(bytes), |other| {
             if other.connection.host() == connection.host() {
-                other.balance.closable() > 2 * of_connection
+                let yields_to_request = other.is_in_handshake() && connection.transferred() > 0;
+                yields_to_request || other.balance.closable() > 2 * of_connection
             } else {
                 larger_hosts.contains(&other.connection.host())
             }
@@ -440,7 +445,7 @@ impl<C: Connection, W> Accountant<C, W> {
 
     /// Closes the largest holders if small connections have used up the reserve.
     fn restore_reserve(&mut self) {
-        if !self.is_overdrawn() {
+        if self.used() <= self.reserve_end() + self.closing_bytes {
             return;
         }
 
@@ -456,7 +461,7 @@ impl<C: Connection, W> Accountant<C, W> {
         limit: usize,
         is_eligible: impl Fn(&Account<C, W>) -> bool,
     ) -> (Vec<u32>, bool) {
-        let mut used = self.used();
+        let mut used = self.used() - self.closing_bytes;
         let mut chosen = Vec::new();
         if used <= limit {
             return (chosen, true);
@@ -465,9 +470,7 @@ impl<C: Connection, W> Accountant<C, W> {
         let mut candidates = BinaryHeap::new();
         for (id, account) in &self.accounts {
             let bytes = account.balance.closable();
-            if account.is_closing {
-                used -= bytes;
-            } else if bytes > 0 && is_eligible(account) {
+            if !account.is_closing && bytes > 0 && is_eligible(account) {
                 // Small holders count as equal. The oldest of those that have done little goes
                 // first, so that idle connections displace neither a new client nor a busy one.
                 let of_host = self.host_balance_of(&account.connection).closable();
@@ -489,6 +492,7 @@ impl<C: Connection, W> Accountant<C, W> {
         for id in account_ids {
             let account = self.accounts.get_mut(&id).expect("the account was just chosen");
             account.is_closing = true;
+            self.closing_bytes += account.balance.closable();
             self.decisions.push(Decision::Close(account.connection.clone()));
         }
     }
@@ -526,11 +530,15 @@ impl<C: Connection, W> Accountant<C, W> {
         }
 
         let account = self.account(connection);
+        let was_closing = account.closing_bytes();
         replace(&mut account.balance);
+        let now_closing = account.closing_bytes();
         account.backlog = account.backlog.min(account.balance.awaiting_client());
         if account.is_empty() {
             self.accounts.remove(&connection.id());
         }
+
+        self.closing_bytes = self.closing_bytes - was_closing + now_closing;
     }
 
     fn dequeue(&mut self, account_id: u32, ticket: Ticket) -> Option<W> {
@@ -552,9 +560,19 @@ impl<C: Connection, W> Account<C, W> {
         self.balance == Balance::default() && self.queue.is_empty()
     }
 
+    fn closing_bytes(&self) -> usize {
+        if self.is_closing { self.balance.closable() } else { 0 }
+    }
+
+    /// Only a TLS handshake is in transit before the connection has had any traffic.
+    fn is_in_handshake(&self) -> bool {
+        self.balance.transit > 0 && self.connection.transferred() == 0
+    }
+
     fn is_stalled(&self) -> bool {
         let progress = self.connection.transferred() - self.transferred;
-        self.backlog > SMALL_BYTES && progress * STALL_REVIEWS < self.backlog as u64
+        let is_significant = self.backlog > SMALL_BYTES || self.is_in_handshake();
+        is_significant && progress * STALL_REVIEWS < self.backlog as u64
     }
 }
 

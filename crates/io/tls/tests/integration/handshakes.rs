@@ -26,8 +26,10 @@ async fn handshake(server: &Arc<CertStore>, client: Settings) -> Result<Option<C
 
     let (ours, theirs) = tokio::io::duplex(1 << 16);
     let limiter = HandshakeLimiter::default();
-    let (accepted, connected) =
-        tokio::join!(server.handshake(ours, &limiter), client.connect("localhost", theirs));
+    let (accepted, connected) = tokio::join!(
+        server.handshake(ours, &limiter, |_| Ok(())),
+        client.connect("localhost", theirs)
+    );
 
     let accepted = accepted.map_err(|rejected| rejected.error)?;
     connected?;
@@ -303,8 +305,10 @@ async fn a_certificate_without_its_key_is_rejected() {
         let (ours, theirs) = tokio::io::duplex(1 << 16);
         let limiter = HandshakeLimiter::default();
         let name = "localhost".try_into().unwrap();
-        let (accepted, _client) =
-            tokio::join!(server.handshake(ours, &limiter), connector.connect(name, theirs));
+        let (accepted, _client) = tokio::join!(
+            server.handshake(ours, &limiter, |_| Ok(())),
+            connector.connect(name, theirs)
+        );
 
         let error = accepted.unwrap_err().error;
         assert!(
