@@ -48,7 +48,7 @@ pub struct Demand {
     pub(super) storage: BTreeMap<Scope, Addition>,
     /// The keys that any branch of the request puts, sorted and without duplicates.
     keys: Vec<Bytes>,
-    /// What a write visits. `requests` does not include it until the request is admitted.
+    /// What the request visits. `requests` does not include it until the request is admitted.
     pub(super) scan: Scan,
 }
 
@@ -110,7 +110,13 @@ impl Demand {
             }
             // Validation refuses this transaction later.
             Request::Txn(txn) if validate::is_oversized(txn, max_txn_ops) => {}
-            Request::Txn(txn) if validate::is_read_only(txn) => {}
+            Request::Txn(txn) if validate::is_read_only(txn) => {
+                // A single pass costs no more than a plain Range, which counts as one request.
+                let scan = estimator().scan(&Visit::of_txn(txn));
+                if scan.passes > 1 {
+                    demand.scan = scan;
+                }
+            }
             Request::Txn(txn) if is_compaction_claim(txn, applied) => return None,
             Request::Txn(txn) => {
                 let estimator = estimator();

@@ -1,19 +1,20 @@
-//! The keys that a write compares, reads or deletes. All other writes wait while it does so.
+//! The keys that a request compares, reads or deletes, while other requests wait for its thread.
 
 use super::demand::Addition;
 use super::rules::{Rule, Scope};
 use api::pb::etcdserverpb as pb;
+use pb::compare::CompareTarget;
 use pb::request_op::Request as Op;
 use std::collections::BTreeSet;
 use store::Applied;
 use store::auth::{AccessType, AuthInfo};
 
-/// Maximum number of times that one write may visit the same key.
+/// Maximum number of times that one request may visit the same key.
 ///
 /// The time of one pass is bounded by what the tenant may store. A limit on the number of keys
 /// would not hold, because they can be put between a write's admission and its apply.
 pub(super) const PASSES_MAX: u64 = 16;
-/// Number of keys that a write may visit for the price of one request.
+/// Number of keys that a request may visit for the price of one request.
 const KEYS_PER_REQUEST: u64 = 1000;
 /// Bytes of values that count as one more key.
 const BYTES_PER_KEY: u64 = 4 << 10;
@@ -33,7 +34,14 @@ impl<'a> Visit<'a> {
     /// Returns the visits of both branches of `txn`, including nested transactions.
     pub fn of_txn(txn: &'a pb::TxnRequest) -> Vec<Visit<'a>> {
         let read = |key, range_end| Visit { key, range_end, access: AccessType::Read };
-        let mut visits = Vec::from_iter(txn.compare.iter().map(|c| read(&c.key, &c.range_end)));
+
+        // Comparing one key's revision or version is a lookup in the index, as cheap as a put.
+        let is_costly = |compare: &&pb::Compare| {
+            !compare.range_end.is_empty()
+                || matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease)
+        };
+        let costly = txn.compare.iter().filter(is_costly);
+        let mut visits = Vec::from_iter(costly.map(|c| read(&c.key, &c.range_end)));
 
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
@@ -57,7 +65,7 @@ impl<'a> Visit<'a> {
     }
 }
 
-/// The cost of all visits of one write.
+/// The cost of all visits of one request.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     /// The highest number of visits that include the same key.

@@ -419,7 +419,8 @@ fn any_limit_refuses_repeated_scans_of_keys_that_may_yet_be_put() {
 
         assert!(!fixture.call(comparisons((0..100).map(|n| (key(n), key(n + 17))))));
         assert!(!fixture.call(comparisons((0..17).map(|n| (key(n), "\0".into())))));
-        assert!(!fixture.call(comparisons((0..17).map(|_| (key(0), String::new())))));
+        assert!(fixture.call(comparisons((0..17).map(|_| (key(0), String::new())))));
+        assert!(!fixture.call(Request::Txn(txn(vec![get("/t/a/k"); 17], vec![]))));
         assert!(!fixture.call(comparisons((0..17).map(|_| ("/".into(), "0".into())))));
         assert_eq!(fixture.limiter.excess_total(&rule(resource, 100), resource), 4);
     }
