@@ -355,22 +355,11 @@ impl<M: MemberApi> ActiveCall<M> {
 }
 
 impl<M: MemberApi> Drop for ActiveCall<M> {
-    /// Keeps the request's memory reserved until the member responds, because the request stays in
+    /// Keeps the request's memory reserved until the member drops the request, which may stay in
     /// the member's queues when its call is canceled or times out.
     fn drop(&mut self) {
-        let reservation = self.messages.take_reservation();
-        if reservation.is_empty() {
-            return;
-        }
-
-        let step = std::mem::replace(&mut self.step, Step::Ending(None, None));
-        if let Step::AwaitingMember(receiver, _) = step
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            runtime.spawn(async move {
-                let _ = receiver.await;
-                drop(reservation);
-            });
+        if let Step::AwaitingMember(_, memory) = &self.step {
+            memory.keep_request(self.messages.take_reservation());
         }
     }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use member::memory::{Accountant, Claim, Decision, REVIEW_MS, Ticket};
 use metrics::Limit;
 use parking_lot::Mutex;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -227,17 +227,30 @@ impl Drop for Reservation {
 /// The reservation with which a call runs, and which then covers its response. The transport and
 /// the member share it, so it lasts until both are done, even if the client cancels.
 #[derive(Clone, Debug, Default)]
-pub struct CallMemory(Arc<Mutex<Reservation>>);
+pub struct CallMemory(Arc<CallReservations>);
+
+#[derive(Debug, Default)]
+struct CallReservations {
+    work: Mutex<Reservation>,
+    /// Covers the request's own data, once the transport has abandoned the call.
+    request: OnceLock<Reservation>,
+}
 
 impl CallMemory {
     /// Creates the empty reservation of a call from `owner`.
     pub fn new(owner: &Owner) -> CallMemory {
-        CallMemory(Arc::new(Mutex::new(Reservation::new(owner))))
+        let work = Mutex::new(Reservation::new(owner));
+        CallMemory(Arc::new(CallReservations { work, request: OnceLock::new() }))
+    }
+
+    /// Takes over the reservation of the call's request.
+    pub(crate) fn keep_request(&self, request: Reservation) {
+        self.0.request.get_or_init(|| request);
     }
 
     /// Locks the reservation.
     pub fn lock(&self) -> parking_lot::MutexGuard<'_, Reservation> {
-        self.0.lock()
+        self.0.work.lock()
     }
 
     /// Returns the connection of the call.

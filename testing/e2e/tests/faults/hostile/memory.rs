@@ -83,11 +83,10 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
     assert!(growth < GROWTH_MAX_KIB, "the member grew by {growth} KiB");
 }
 
-/// Sends and cancels Txns that are 2 KB when compressed but decode to a million empty operations. A
-/// canceled request stays in the member's queues, so it must keep counting against the server's
-/// request memory budget.
+/// Sends and cancels Txns that are 2 KB when compressed but decode to a million empty operations.
+/// The member must drop each one, or they would fill its memory.
 #[tokio::test]
-async fn decoded_transactions_count_against_the_budget_even_after_cancellation() {
+async fn canceled_transactions_release_their_memory() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("decoded-txns");
     let server = start_with_auth(&dir).await;
@@ -114,7 +113,7 @@ async fn decoded_transactions_count_against_the_budget_even_after_cancellation()
         });
         connection.send(&frame(RST_STREAM, 0, large, &[0, 0, 0, 8]));
     }
-    assert!(is_refused, "the member grew to {} KiB", server.memory_peak_kib());
+    assert!(!is_refused, "the member has kept canceled transactions");
     assert_within_budget(&server);
 }
 
