@@ -169,6 +169,12 @@ impl RawNode {
         self.raft.vote_floor = floor;
     }
 
+    /// Sets whether an election timeout starts a campaign. If not, the node only forgets its
+    /// leader. It still votes, and accepts a leadership transfer.
+    pub fn set_may_campaign(&mut self, may_campaign: bool) {
+        self.raft.may_campaign = may_campaign;
+    }
+
     /// Makes this node a follower without a leader, in its current term.
     pub fn step_down(&mut self) {
         self.raft.become_follower(self.raft.term, MemberId::NONE);

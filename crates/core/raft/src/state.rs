@@ -24,6 +24,8 @@ pub(crate) struct Raft {
     pub vote: MemberId,
     /// See [`crate::RawNode::set_vote_floor`].
     pub vote_floor: LogPosition,
+    /// See [`crate::RawNode::set_may_campaign`].
+    pub may_campaign: bool,
     pub role: Role,
     /// ID of the current leader, or 0 if unknown.
     pub leader: MemberId,
@@ -84,6 +86,7 @@ impl Raft {
             term: hard_state.term,
             vote: hard_state.vote,
             vote_floor: LogPosition::default(),
+            may_campaign: true,
             role: Role::Follower,
             leader: MemberId::NONE,
             log,
@@ -241,7 +244,11 @@ impl Raft {
                 self.election_elapsed += 1;
                 if self.promotable() && self.election_elapsed >= self.election_timeout {
                     self.election_elapsed = 0;
-                    self.hup();
+                    if self.may_campaign {
+                        self.hup();
+                    } else {
+                        self.forget_leader();
+                    }
                 }
             }
         }
