@@ -4,8 +4,8 @@
 //! [`Member`](crate::Member). It reads what it needs from a [`Context`], and returns or queues what
 //! it wants done. The member then carries that out.
 
-use crate::Config;
 use crate::consensus::leadership::Leadership;
+use crate::{Config, Stalls};
 use api::pb::etcdserverpb::{self as pb, AlarmType};
 use api::{ClusterId, Identity, LogPosition, MemberId, Term};
 use raft::{RawNode, Role};
@@ -28,6 +28,7 @@ pub(crate) struct Context<'a> {
     pub leader_term: Option<Term>,
     pub leadership: &'a Leadership,
     pub active_since: &'a BTreeMap<MemberId, u64>,
+    pub stalls: &'a Stalls,
 }
 
 /// Returns the [`Context`] of a member. This is a macro because a method would borrow the whole
@@ -44,6 +45,7 @@ macro_rules! context {
             leader_term: $member.leader_term,
             leadership: &$member.leadership,
             active_since: &$member.active_since,
+            stalls: &$member.stalls,
         }
     };
 }
@@ -122,9 +124,17 @@ impl Context<'_> {
         members.iter().filter(|member| is_reachable(MemberId(member.id))).count()
     }
 
-    /// Counts the voters that have been connected for at least `HEALTHY_MS`, including this member.
+    /// Returns whether member `id` is known to make no progress. See [`crate::Stall`].
+    pub fn is_stalled(&self, id: MemberId) -> bool {
+        self.stalls.contains_key(&id)
+    }
+
+    /// Counts the voters that have been connected for at least `HEALTHY_MS` and are not stalled,
+    /// including this member.
     pub fn count_healthy(&self, voters: &[pb::Member]) -> usize {
-        self.count_connected(voters, self.now_ms.saturating_sub(HEALTHY_MS))
+        let mut working = voters.to_vec();
+        working.retain(|member| !self.is_stalled(MemberId(member.id)));
+        self.count_connected(&working, self.now_ms.saturating_sub(HEALTHY_MS))
     }
 
     /// Returns the position of the last applied entry.

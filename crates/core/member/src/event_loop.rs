@@ -33,6 +33,8 @@ pub enum Input<T> {
     /// The time at which each connected peer became active, by member ID. The runtime must supply
     /// this input once per tick.
     ActivePeers(BTreeMap<MemberId, u64>),
+    /// The state of unfinished I/O. The runtime must supply this input once per tick.
+    Io(crate::IoProgress),
     /// The WAL writer executed and synced a batch of tasks.
     WalSynced(Box<WalSynced>),
     /// An [`Output::Apply`] job finished.
@@ -163,6 +165,7 @@ impl<T: Responder> Member<T> {
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
             Input::SnapshotStatus { to, arrived } => self.report_snapshot(to, arrived),
             Input::ActivePeers(since_ms) => self.active_since = since_ms,
+            Input::Io(progress) => self.health.io = progress,
             Input::WalSynced(done) => self.on_wal_synced(*done),
             Input::ApplyDone(done) => self.on_applied(*done),
             Input::FlushDone(done) => {

@@ -45,6 +45,7 @@ pub use member::Member;
 
 pub use consensus::apply::{ApplyDone, ApplyJob};
 pub use consensus::catch_up::{LogReadDone, LogReadJob};
+pub use consensus::health::{IoProgress, PRIORITY_PAUSE_MS, Stall, Stalls};
 pub use consensus::incoming;
 pub use consensus::install::db_snapshot_name;
 pub use consensus::outgoing_snapshots::{RELEASE_DELAY_MS, RELEASE_ENTRIES};

@@ -14,6 +14,7 @@
 //!   check the expiry again.
 
 use crate::config::request_timeout_ms;
+use crate::consensus::health::{Health, Stalls};
 use crate::consensus::priority::LeaderPriority;
 use crate::consensus::{apply, catch_up, install, leadership, outgoing_snapshots, wal_sync};
 use crate::context::context;
@@ -57,6 +58,9 @@ pub struct Member<T> {
     pub(crate) lost_commit: Option<(Term, LogIndex)>,
     pub(crate) provenance_state: lineage::ProvenanceState,
     pub(crate) leadership: leadership::Leadership,
+    pub(crate) health: Health,
+    /// The result of the last `tick_health` call.
+    pub(crate) stalls: Stalls,
     pub(crate) priority: LeaderPriority,
     /// Time at which each connected peer became active, in milliseconds of the runtime's clock.
     pub(crate) active_since: BTreeMap<MemberId, u64>,
@@ -162,6 +166,9 @@ impl<T> Member<T> {
     /// The caller has updated `leader_term`, on which every leader-only timer relies. The comments
     /// state the other dependencies. The remaining timers are independent of each other.
     fn run_timers(&mut self) {
+        // Transfers and membership changes avoid the members that this finds stalled.
+        self.tick_health();
+
         // A held proposal fails first, with the definite error that it was never proposed.
         self.prune_held();
         self.expire_waiters();

@@ -2,6 +2,7 @@
 
 pub mod apply;
 pub mod catch_up;
+pub mod health;
 pub mod incoming;
 pub mod install;
 pub mod leadership;

@@ -90,6 +90,7 @@ impl<T> Member<T> {
         }
 
         let mut messages = std::mem::take(&mut self.out.messages);
+        messages.retain_mut(|message| self.health.stamp(context!(self), message));
         for message in &mut messages {
             self.provenance_state.stamp(message);
             self.mark_automatic_transfer(message);
@@ -206,6 +207,7 @@ impl<T> Member<T> {
             self.lost_commit = Some((message.term, message.commit));
         }
 
+        self.health.on_message(context!(self), &message);
         self.priority.on_message(&message);
         self.wait_state.on_message(context!(self), &message);
 

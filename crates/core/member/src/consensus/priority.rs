@@ -6,7 +6,7 @@
 //! leadership from moving back and forth:
 //!
 //! * A member reports that it cannot lead while it shuts down, and for a while after its disk was
-//!   stalled or full.
+//!   stalled or full, or after it has stepped down.
 //! * A leader that an operator has chosen with `move-leader` is *pinned*: it ignores priorities
 //!   until the previous leader restarts or is removed.
 //! * Transfers to a member that keeps losing its leadership back off exponentially.
@@ -15,7 +15,7 @@ use crate::context::{Context, context};
 use crate::lifecycle::phase::Phase;
 use crate::status::{Candidacy, MemberStatus};
 use crate::text::{duration_text, hex};
-use crate::{APPLY_GAP_MAX, Action, Member};
+use crate::{APPLY_GAP_MAX, Action, Member, PRIORITY_PAUSE_MS};
 use api::raft::{Message, MessageType};
 use api::{LogIndex, MemberId, Term};
 use bytes::Bytes;
@@ -272,6 +272,7 @@ impl LeaderPriority {
                 && peer.caught_up_rounds >= STABLE_ROUNDS
                 && cx.now_ms >= peer.backoff_until_ms
                 && cx.is_connected(status.id(), cx.now_ms)
+                && !cx.is_stalled(status.id())
         };
         let eligible = statuses.iter().filter(|status| is_eligible(status));
         let best = eligible.max_by_key(|status| status.candidacy.priority)?;
@@ -297,6 +298,7 @@ impl<T> Member<T> {
             && reachable > voters.len() / 2
             && self.apply_gap() <= APPLY_GAP_MAX
             && self.disk_monitor.is_healthy(self.now_ms)
+            && !self.health.has_stepped_down(self.now_ms, PRIORITY_PAUSE_MS)
             && self.provenance().evidence.disputed.is_empty();
 
         Candidacy {

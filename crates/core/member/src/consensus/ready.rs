@@ -206,6 +206,7 @@ impl<T> Member<T> {
 
     /// Publishes the state that an apply job produced, and responds to its clients.
     pub(crate) fn on_applied(&mut self, done: ApplyDone) {
+        self.health.apply_steps += 1;
         let Some(AppliedBatch { results, last, publication }) = self.apply.finish_job(done) else {
             return;
         };

@@ -32,6 +32,11 @@ pub struct SnapshotCheckState {
 }
 
 impl SnapshotCheckState {
+    /// Returns whether a received snapshot waits for its check.
+    pub fn is_pending(&self) -> bool {
+        self.held.is_some()
+    }
+
     /// Returns the job that compares the held snapshot with `applied`, if a snapshot is held.
     pub fn begin(&mut self, files: &Files, applied: &Arc<Applied>) -> Option<SnapshotCheck> {
         let held = self.held.as_mut()?;

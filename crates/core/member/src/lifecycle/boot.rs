@@ -1107,6 +1107,8 @@ fn assemble<T>(
         lost_commit: None,
         provenance_state: ProvenanceState::new(provenance),
         leadership: Default::default(),
+        health: Default::default(),
+        stalls: Default::default(),
         active_since: Default::default(),
         membership: Default::default(),
         priority: Default::default(),

@@ -54,13 +54,14 @@ impl<T> Member<T> {
         self.phase == Phase::Stopping && !self.writer.is_busy() && !self.apply.is_running()
     }
 
-    /// Starts a shutdown. A leader first transfers leadership to the voter of the highest
+    /// Starts a shutdown. A leader first transfers leadership to the healthy voter of the highest
     /// priority that has been connected for longest (etcd `TransferLeadership`).
     pub(crate) fn begin_shutdown(&mut self) {
+        let cx = context!(self);
         let active = &self.active_since;
         let peers = self.applied.conf_state().voters.iter().filter(|id| **id != self.member_id);
         let connected = peers.filter_map(|id| Some((*active.get(id)?, *id)));
-        let rank = |id| Reverse(self.priority.rank(context!(self), id));
+        let rank = |id| (cx.is_stalled(id), Reverse(self.priority.rank(cx, id)));
         let successor = connected.min_by_key(|&(since_ms, id)| (rank(id), since_ms, id));
 
         self.phase = match successor {

@@ -205,8 +205,9 @@ impl AutoMembership {
         let voters = &cx.applied.conf_state().voters;
 
         // If the healthy voters are no majority, this leader may be the member that is cut off.
-        let healthy =
-            peers.iter().filter(|(id, peer)| voters.contains(id) && peer.caught_up_ms > 0);
+        let healthy = peers.iter().filter(|(id, peer)| {
+            voters.contains(id) && peer.caught_up_ms > 0 && !cx.is_stalled(**id)
+        });
         if healthy.count() < voters.len() / 2 {
             return Vec::new();
         }

@@ -10,7 +10,7 @@ use crate::requests::proposals::Held;
 use crate::status::PeerStatus;
 use crate::telemetry::events;
 use crate::text::{TRANSFER_TIMED_OUT, hex};
-use crate::{Member, Principal, Request, Response};
+use crate::{Member, Principal, Request, Response, Stall};
 use api::identity::member_id;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind};
@@ -349,6 +349,13 @@ impl<T> Member<T> {
         }
         if !context!(self).voters().iter().any(|m| MemberId(m.id) == target) {
             return Err((responder, api::Error::BadLeaderTransferee));
+        }
+        // A transfer that cannot finish stops all writes for an election timeout. A target whose
+        // proposals are lost can lead, and a silent one may have just returned.
+        let is_storage_stalled =
+            matches!(self.stalls.get(&target), Some(Stall::Wal | Stall::Backend | Stall::Apply));
+        if is_storage_stalled && target != self.member_id {
+            return Err((responder, api::Error::Unhealthy));
         }
 
         events::log_transfer_started(context!(self), target);

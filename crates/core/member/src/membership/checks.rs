@@ -50,7 +50,7 @@ pub(super) fn check_remove(cx: Context, id: MemberId) -> Result<(), api::Error> 
         return Ok(());
     }
 
-    let remaining: Vec<_> = voters.iter().filter(|m| MemberId(m.id) != id).collect();
+    let remaining: Vec<_> = voters.iter().filter(|m| MemberId(m.id) != id).cloned().collect();
     let new_quorum = quorum(remaining.len());
     let started = remaining.iter().filter(|m| !m.name.is_empty()).count();
     if started < new_quorum {
@@ -62,8 +62,7 @@ pub(super) fn check_remove(cx: Context, id: MemberId) -> Result<(), api::Error> 
         return Ok(());
     }
 
-    let healthy_after_removal = cx.count_healthy(&voters).saturating_sub(1);
-    if healthy_after_removal < new_quorum {
+    if cx.count_healthy(&remaining) < new_quorum {
         return Err(api::Error::Unhealthy);
     }
     Ok(())
@@ -91,7 +90,8 @@ fn check_learner_ready(cx: Context, id: MemberId) -> Result<(), api::Error> {
     let Some(learner) = matched(id) else { return Err(api::Error::MemberNotFound) };
     let leader = matched(cx.member_id).unwrap_or(LogIndex(0));
 
-    if u128::from(learner.0) * 100 < u128::from(leader.0) * u128::from(READY_PERCENT) {
+    let is_behind = u128::from(learner.0) * 100 < u128::from(leader.0) * u128::from(READY_PERCENT);
+    if is_behind || cx.is_stalled(id) {
         return Err(api::Error::LearnerNotReady);
     }
     Ok(())

@@ -10,7 +10,7 @@ use crate::fair::Class;
 use crate::lifecycle::phase::Phase;
 use crate::reads::read_index::PendingRead;
 use crate::telemetry::events;
-use crate::{APPLY_GAP_MAX, Member, Output, Principal, Request, Response, access};
+use crate::{APPLY_GAP_MAX, Member, Output, Principal, Request, Response, Stall, access};
 use api::MemberId;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -72,7 +72,10 @@ impl<T> Member<T> {
             Request::Txn(ref r) if validate::is_serializable(r) => {
                 self.read_now(responder, principal, request)
             }
-            Request::Range(_) | Request::Txn(_) if self.disk_monitor.has_timed_out() => {
+            // A lone member needs no WAL to read, but clients probe with reads to find a hung disk.
+            Request::Range(_) | Request::Txn(_)
+                if self.stall() == Some(Stall::Wal) && !self.has_peers() =>
+            {
                 Err((responder, api::Error::Timeout))
             }
             Request::Range(_) | Request::Txn(_) => self.read(responder, principal, request),

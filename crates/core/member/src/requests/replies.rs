@@ -19,6 +19,9 @@ impl<T> Member<T> {
         self.handle_effects(effects);
 
         let Some(id) = request_id else { return };
+        self.health.requests += 1;
+        self.health.own_entries += u64::from(crate::IdGenerator::is_from(id, self.member_id));
+
         let is_overtaken = matches!(reply, Err(api::Error::AuthOldRevision));
         if is_overtaken && !entry.needs_alarm && self.retry_after_auth_change(id) {
             return;

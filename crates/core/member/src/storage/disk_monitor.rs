@@ -1,10 +1,9 @@
 //! Reacts to a stalled or full disk. A leader transfers its leadership, because other members may
 //! still be able to write.
 
-use crate::config::request_timeout_ms;
 use crate::context::context;
 use crate::{Member, Output};
-use api::{LogIndex, MemberId};
+use api::MemberId;
 
 /// Number of election timeouts between leadership transfers caused by a full disk. It keeps
 /// leadership from rotating on every tick when all disks are full.
@@ -13,17 +12,11 @@ const DISK_FULL_BACKOFF_TIMEOUTS: u64 = 10;
 /// leader again.
 const RECOVERY_MS: u64 = 30_000;
 
-/// Detects a stalled WAL, and limits how often the member reacts to a full disk.
+/// Limits how often the member reacts to a stalled or full disk.
 #[derive(Debug, Default)]
 pub struct DiskMonitor {
-    /// Index of the last locally durable entry, as of `since_ms`. The WAL counts as stalled while
-    /// this index does not advance and is below `awaited`, the last log index at that time.
-    durable: LogIndex,
-    awaited: LogIndex,
-    since_ms: u64,
-    /// Whether the WAL had been stalled for a request timeout at the latest tick, with no peer to
-    /// take over.
-    has_timed_out: bool,
+    /// Earliest time at which a stalled leader may try another leadership transfer.
+    next_stall_transfer_ms: u64,
     /// Earliest time at which a leader with a full disk may try another leadership transfer.
     next_transfer_ms: u64,
     /// Whether a `.snap` file has been forced in order to release WAL segments.
@@ -39,27 +32,6 @@ impl DiskMonitor {
     pub fn is_healthy(&self, now_ms: u64) -> bool {
         now_ms >= self.unhealthy_until_ms
     }
-
-    /// Returns whether linearizable reads must fail. Without peers they need no WAL, but health
-    /// checks rely on them to reveal a hung disk, as they do in Go etcd.
-    pub fn has_timed_out(&self) -> bool {
-        self.has_timed_out
-    }
-
-    /// Records that the WAL is durable up to `durable`, and that the log ends at `last`. Returns
-    /// for how long the WAL has been stalled, in milliseconds.
-    fn observe_wal(&mut self, now_ms: u64, durable: LogIndex, last: LogIndex) -> u64 {
-        // Restart the timer if the WAL advanced, or if nothing was pending at the previous tick.
-        // Entries appended since then do not count as stalled, because the clock jumps after a
-        // process pause.
-        if durable >= self.awaited.min(last) || durable != self.durable {
-            self.durable = durable;
-            self.awaited = last;
-            self.since_ms = now_ms;
-        }
-
-        now_ms - self.since_ms
-    }
 }
 
 impl<T> Member<T> {
@@ -69,22 +41,19 @@ impl<T> Member<T> {
         self.measure_disk_space();
         self.release_wal_if_low();
 
-        // Raft learns of no WAL sync while a database snapshot is installed, which is not a stall.
-        let is_installing = self.deferred_syncs.pending().is_some();
-        let durable = self.raft.storage().last_index();
-        let last = if is_installing { durable } else { self.raft.last_index() };
-        let stalled_ms = self.disk_monitor.observe_wal(self.now_ms, durable, last);
-
         let timeout_ms = self.config.election_timeout_ms();
-        if is_full || stalled_ms >= timeout_ms {
+        let stall = if self.health.wal_wait_ms() >= timeout_ms {
+            Some("no WAL write has completed for an election timeout")
+        } else if self.health.is_backend_stuck(context!(self)) {
+            Some("the backend is stalled")
+        } else {
+            None
+        };
+        if is_full || stall.is_some() {
             self.disk_monitor.unhealthy_until_ms = self.now_ms + RECOVERY_MS;
         }
 
-        let is_alone = !self.has_peers();
-        self.disk_monitor.has_timed_out =
-            is_alone && stalled_ms >= request_timeout_ms(&self.config);
-
-        if self.leader_term.is_none() || is_alone {
+        if self.leader_term.is_none() || !self.has_peers() {
             self.disk_monitor.target = MemberId::NONE;
             return;
         }
@@ -96,10 +65,12 @@ impl<T> Member<T> {
         }
 
         // Followers can still commit, but this leader cannot apply entries or respond to clients.
-        if stalled_ms >= timeout_ms {
+        if let Some(reason) = stall
+            && self.now_ms >= self.disk_monitor.next_stall_transfer_ms
+        {
             // If the transfer fails, retry after another election timeout.
-            self.disk_monitor.since_ms = self.now_ms;
-            self.transfer_leadership("no WAL write has completed for an election timeout");
+            self.disk_monitor.next_stall_transfer_ms = self.now_ms + timeout_ms;
+            self.transfer_leadership(reason);
         }
     }
 
@@ -124,13 +95,15 @@ impl<T> Member<T> {
             .raft
             .progress()
             .filter(|(id, progress)| *id != self.member_id && !progress.is_learner);
-        let reachable = voters.filter(|(id, _)| context!(self).is_connected(*id, self.now_ms));
+        let cx = context!(self);
+        let reachable =
+            voters.filter(|(id, _)| cx.is_connected(*id, cx.now_ms) && !cx.is_stalled(*id));
 
         // Prefer a different target after a failed attempt. A follower that is installing a
         // snapshot looks up to date but cannot lead yet.
         let previous_target = self.disk_monitor.target;
         let best = reachable.max_by_key(|(id, progress)| {
-            (*id != previous_target, self.priority.rank(context!(self), *id), progress.match_index)
+            (*id != previous_target, self.priority.rank(cx, *id), progress.match_index)
         });
         let Some((target, _)) = best else { return };
 

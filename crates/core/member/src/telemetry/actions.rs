@@ -27,6 +27,8 @@ pub enum Action {
     RemoveWiped,
     /// Started a leadership transfer to a member of higher priority.
     TransferLeadership,
+    /// Gave up the leadership, because a quorum made no progress.
+    StepDown,
 }
 
 impl Action {
@@ -43,6 +45,7 @@ impl Action {
         (Action::RemoveDead, "remove_dead"),
         (Action::RemoveWiped, "remove_wiped"),
         (Action::TransferLeadership, "transfer_leadership"),
+        (Action::StepDown, "step_down"),
     ];
 
     /// Returns all actions.
@@ -64,6 +67,7 @@ impl Action {
             Action::RemoveDead => "removed a dead member",
             Action::RemoveWiped => "removed a member that had lost its data",
             Action::TransferLeadership => "transferred leadership to a member of higher priority",
+            Action::StepDown => "stepped down as the leader, because a quorum was stalled",
         }
     }
 }
