@@ -21,6 +21,7 @@
 //! | `client` | non-raft requests: joining, versions, and forwarding to the leader |
 //! | `integrity` | oxetcd's own endpoints, for comparing, repairing and inspecting members |
 //! | `startup` | the peer port of a process that does not run a member yet |
+//! | `bulk` | progress of long incoming transfers |
 //! | `secure` | TLS |
 //! | `http`, `io`, `link`, `meters` | connections, deadlines, per-peer state, counters |
 //!
@@ -48,6 +49,7 @@
 //!   stream starts with a full message.
 //! * No input may crash this member: all input is subject to limits and deadlines.
 
+mod bulk;
 mod check;
 mod client;
 pub mod codec;

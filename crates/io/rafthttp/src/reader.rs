@@ -181,19 +181,27 @@ impl Decoder {
 /// Decodes and delivers messages. Returns `Ok` when the peer ends the stream.
 async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String> {
     let mut decoder = Decoder::new(link, kind);
+    let mut transfer = link.shared.bulk.begin();
+
     while let Some(data) = next_chunk(&mut body).await {
         let data = data.map_err(|e| format_error(&e))?;
         link.meter.received_bytes.add(data.len());
         // Incoming data shows that the peer is active, even if a POST to it failed in the meantime.
         link.activate();
 
+        let mut unfinished_bytes = data.len();
         decoder.push(data);
         while let Some(frame) = decoder.next().map_err(|e| e.to_string())? {
+            // Raft judges whether a complete message is progress.
+            transfer.restart();
+            unfinished_bytes = 0;
+
             failpoint::point!("raftDropHeartbeat", |_v| continue);
             if let Frame::Message(message) = frame {
                 deliver(link, message);
             }
         }
+        transfer.add(unfinished_bytes);
     }
     Ok(())
 }

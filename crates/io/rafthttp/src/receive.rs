@@ -1,6 +1,7 @@
 //! Handlers for incoming raft messages, database snapshots and stream requests (rafthttp's
 //! `pipelineHandler`, `snapshotHandler` and `streamHandler`).
 
+use crate::bulk::BulkTransfer;
 use crate::check::{CLUSTER_ID, RAFT_TO, SERVER_VERSION, hex, parse_hex};
 use crate::codec::{Frame, MESSAGE_MAX, MessageDecoder};
 use crate::http::{format_error, next_chunk};
@@ -242,10 +243,11 @@ impl RequestHandler {
 
         let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
         let local = self.shared.local.clone();
+        let transfer = self.shared.bulk.begin();
         let storing = tokio::task::spawn_blocking(move || {
             let sink = local.receive_db_snapshot(&message).map_err(|e| e.to_string())?;
             let snapshot = message.snapshot.as_mut().expect("the caller has checked the message");
-            store(sink, receiver, &mut snapshot.metadata)?;
+            store(sink, receiver, transfer, &mut snapshot.metadata)?;
 
             drop(permit);
             Ok(message)
@@ -433,6 +435,7 @@ async fn forward(
 fn store(
     mut sink: Box<dyn DbSnapshotSink>,
     mut receiver: mpsc::Receiver<Option<Bytes>>,
+    mut transfer: BulkTransfer,
     metadata: &mut SnapshotMetadata,
 ) -> Result<(), String> {
     loop {
@@ -442,6 +445,7 @@ fn store(
                     sink.abandon();
                     return Err(e.to_string());
                 }
+                transfer.add(chunk.len());
             }
             Some(None) => return sink.finish(metadata).map_err(|e| e.to_string()),
             None => {

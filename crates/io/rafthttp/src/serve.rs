@@ -323,6 +323,7 @@ impl RequestHandler {
     ) -> Result<Bytes, BodyError> {
         let mut reservation = self.shared.bodies.reserve();
         let mut buffer = BytesMut::new();
+        let mut transfer = self.shared.bulk.begin();
 
         while let Some(data) = next_chunk(&mut body).await {
             let data = data.map_err(|e| BodyError::Truncated(super::http::format_error(&e)))?;
@@ -335,6 +336,7 @@ impl RequestHandler {
                 return Err(BodyError::TooLong);
             }
             buffer.extend_from_slice(&data);
+            transfer.add(data.len());
         }
 
         self.start_responding();

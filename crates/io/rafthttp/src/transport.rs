@@ -9,6 +9,7 @@
 //! | MsgApp | msgapp stream, else message stream, else `POST /raft` |
 //! | any other | message stream, else `POST /raft` |
 
+use crate::bulk::BulkCounter;
 use crate::check::{
     CLUSTER_ID, MIN_CLUSTER_VERSION, MISMATCH_MEMBER, PEER_URLS, SERVER_FROM, SERVER_VERSION, hex,
 };
@@ -101,6 +102,7 @@ pub(crate) struct Shared {
     pub dialer: Dialer,
     pub timeouts: Timeouts,
     pub meters: Meters,
+    pub bulk: BulkCounter,
     pub bodies: BodyBudget,
     /// Limits the number of database snapshots received concurrently.
     pub snapshot_permits: Arc<Semaphore>,
@@ -412,6 +414,7 @@ impl Transport {
             dialer: Dialer { connector: config.connector, timeout: config.dial_timeout },
             timeouts: config.timeouts,
             meters: Meters::default(),
+            bulk: BulkCounter::default(),
             bodies: BodyBudget::new(config.max_body_bytes),
             snapshot_permits: Arc::new(Semaphore::new(DB_SNAPSHOTS_MAX)),
             runtime: runtime.handle().clone(),
@@ -547,6 +550,11 @@ impl Transport {
     /// Returns when the peer became active, or `None` if it is inactive or unknown.
     pub fn active_since(&self, id: MemberId) -> Option<Instant> {
         self.shared.peer(id)?.link.active_since()
+    }
+
+    /// Returns a counter that grows while a large message or a database snapshot arrives.
+    pub fn bulk_received(&self) -> u64 {
+        self.shared.bulk.get()
     }
 
     /// Returns the metrics of all current and former peers, sorted by ID.

@@ -5,7 +5,7 @@ use crate::node::{CLUSTER, Event, Node, TIMEOUT, cluster, wait_for_stream};
 use crate::raw;
 use api::raft::{Entry, EntryKind, Message, MessageType as T};
 use api::{LogIndex, MemberId, Term};
-use std::io::{ErrorKind, Read};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,6 +36,38 @@ fn messages_use_pipeline_until_streams_connect() {
         a.transport.active_since(MemberId(0xb)).is_some()
             && b.transport.active_since(MemberId(0xa)).is_some()
     );
+}
+
+#[test]
+fn incomplete_large_post_is_progress() {
+    let node = Node::start(0xa);
+    let mut stream = raw::connect(&node);
+
+    let headers = raw::headers(0xb, "Content-Length: 1000000\r\n");
+    write!(stream, "POST /raft HTTP/1.1\r\n{headers}\r\n").unwrap();
+    stream.write_all(&[0; 40_000]).unwrap();
+
+    let started = Instant::now();
+    while node.transport.bulk_received() == 0 {
+        assert!(started.elapsed() < TIMEOUT, "the transfer was not counted");
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn only_large_messages_on_a_stream_are_progress() {
+    let nodes = cluster(&[1, 2]);
+    wait_for_stream(&nodes[0], &nodes[1], T::MsgApp);
+    assert_eq!(nodes[1].transport.bulk_received(), 0);
+
+    let mut large = nodes[0].message(T::MsgApp, 2, 7);
+    large.entries = vec![Entry { data: vec![0; 2 << 20].into(), ..Entry::default() }];
+    nodes[0].send(large);
+
+    nodes[1].member.wait("the large message", |event| {
+        matches!(event, Event::Received(m) if m.index == LogIndex(7)).then_some(())
+    });
+    assert!(nodes[1].transport.bulk_received() > 0);
 }
 
 #[test]

@@ -90,6 +90,7 @@ fn db_snapshot_is_stored_before_message_is_processed() {
     let receiver = b.transport.metrics().into_iter().find(|m| m.id == 1).unwrap();
     assert_eq!((receiver.snapshot_received, receiver.snapshot_receiving), (1, 0));
     assert!(receiver.received_bytes > 20 << 20);
+    assert!(b.transport.bulk_received() > 0);
 
     // The sender must release the database snapshot after the transfer.
     a.member.wait_with("release", &mut |_| (Arc::strong_count(&db) == 1).then_some(()), || ());
