@@ -15,7 +15,7 @@ use super::stats::MetricsRecorder;
 use super::wal_thread::WalHandle;
 use super::watchdog;
 use api::MemberId;
-use member::{Effects, Fatal, Input, Member, Output, Verify};
+use member::{Effects, Fatal, Input, IoProgress, Member, Output, Verify};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
@@ -133,10 +133,18 @@ impl Core {
         let first = self.wait_for_message();
         let now = self.clock.now_ms();
 
-        // If a tick is due, give the member a current view of its connections.
-        if self.member.has_peers() && self.member.next_tick_ms() <= now {
-            let active = self.peers.active_since_ms(now);
-            self.member.handle(now, Input::ActivePeers(active))?;
+        // If a tick is due, give the member a current view of its connections and its I/O.
+        if self.member.next_tick_ms() <= now {
+            if self.member.has_peers() {
+                let active = self.peers.active_since_ms(now);
+                self.member.handle(now, Input::ActivePeers(active))?;
+            }
+
+            let progress = IoProgress {
+                bulk_received: self.peers.bulk_received(),
+                disk_wait_ms: self.shared.pending_io.age().as_millis() as u64,
+            };
+            self.member.handle(now, Input::Io(progress))?;
         }
 
         if self.shared.tenant_limits.as_ref().is_some_and(|limits| limits.take_tenant_full()) {

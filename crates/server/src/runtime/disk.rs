@@ -1,7 +1,9 @@
 //! Wraps the real disk to record I/O latency metrics. Files are classified by name. Calls that
-//! can wait for the disk pause the calling thread's watchdog.
+//! can wait for the disk pause the calling thread's watchdog, and those that change it are
+//! tracked while they are pending.
 
 use super::file_releaser::FileReleaser;
+use super::pending_io::PendingIo;
 use super::watchdog::pause;
 use crate::logging::{Level, LogRecord};
 use ::disk::{Disk, File, LockKind, Metadata, OpenOptions, RealDisk, SharedDisk};
@@ -17,6 +19,7 @@ use std::time::{Duration, Instant};
 struct MeasuredDisk {
     disk: SharedDisk,
     releaser: FileReleaser,
+    pending: PendingIo,
     syncs: bool,
 }
 
@@ -25,11 +28,11 @@ struct MeasuredDisk {
 ///
 /// # Errors
 /// The thread that frees deleted files could not be spawned.
-pub fn measured(syncs: bool) -> Result<SharedDisk, Fatal> {
+pub fn measured(syncs: bool, pending: PendingIo) -> Result<SharedDisk, Fatal> {
     let releaser =
         FileReleaser::start().map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
     let disk = if syncs { RealDisk::shared() } else { RealDisk::without_sync() };
-    Ok(Arc::new(MeasuredDisk { disk, releaser, syncs }))
+    Ok(Arc::new(MeasuredDisk { disk, releaser, pending, syncs }))
 }
 
 /// The role of a file, which selects its I/O metrics.
@@ -85,6 +88,7 @@ fn slow_sync_warning(kind: FileKind, took: Duration) -> Option<LogRecord> {
 struct MeasuredFile {
     file: Box<dyn File>,
     kind: FileKind,
+    pending: PendingIo,
     syncs: bool,
     opened: Instant,
 }
@@ -100,7 +104,7 @@ impl MeasuredFile {
 
     fn timed_sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let histogram = if self.syncs { self.kind.sync_histogram() } else { None };
-        let (outcome, took) = timed(histogram, sync);
+        let (outcome, took) = self.timed(histogram, sync);
         outcome?;
 
         if let Some(note) = slow_sync_warning(self.kind, took) {
@@ -109,29 +113,31 @@ impl MeasuredFile {
         self.observe_snap_save();
         Ok(())
     }
-}
 
-/// Runs `work`, records its duration in `histogram`, and returns the result and the duration.
-fn timed<T>(
-    histogram: Option<&Histogram>,
-    work: impl FnOnce() -> io::Result<T>,
-) -> (io::Result<T>, Duration) {
-    let started = Instant::now();
-    let outcome = pause(work);
-    let took = started.elapsed();
+    /// Runs `work`, records its duration in `histogram`, and returns the result and the duration.
+    fn timed<T>(
+        &self,
+        histogram: Option<&Histogram>,
+        work: impl FnOnce() -> io::Result<T>,
+    ) -> (io::Result<T>, Duration) {
+        let started = Instant::now();
+        let outcome = self.pending.track(work);
+        let took = started.elapsed();
 
-    if let Some(histogram) = histogram {
-        histogram.observe_seconds(took);
+        if let Some(histogram) = histogram {
+            histogram.observe_seconds(took);
+        }
+        (outcome, took)
     }
-    (outcome, took)
 }
 
 impl Disk for MeasuredDisk {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn File>> {
-        let file = pause(|| self.disk.open(path, options))?;
+        let file = self.pending.track(|| self.disk.open(path, options))?;
         Ok(Box::new(MeasuredFile {
             file,
             kind: FileKind::of(path),
+            pending: self.pending.clone(),
             syncs: self.syncs,
             opened: Instant::now(),
         }))
@@ -146,15 +152,15 @@ impl Disk for MeasuredDisk {
     }
 
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()> {
-        pause(|| self.disk.create_dir_all(path, mode))
+        self.pending.track(|| self.disk.create_dir_all(path, mode))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        pause(|| self.releaser.unlink_with(to, || self.disk.rename(from, to)))
+        self.pending.track(|| self.releaser.unlink_with(to, || self.disk.rename(from, to)))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        pause(|| self.releaser.unlink_with(path, || self.disk.remove_file(path)))
+        self.pending.track(|| self.releaser.unlink_with(path, || self.disk.remove_file(path)))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
@@ -162,7 +168,7 @@ impl Disk for MeasuredDisk {
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        pause(|| self.disk.sync_dir(path))?;
+        self.pending.track(|| self.disk.sync_dir(path))?;
         self.releaser.on_dir_synced(path);
         Ok(())
     }
@@ -183,11 +189,12 @@ impl File for MeasuredFile {
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         if self.kind != FileKind::Wal {
-            return pause(|| self.file.write_at(buf, offset));
+            return self.pending.track(|| self.file.write_at(buf, offset));
         }
 
         metrics::WAL_WRITE_BYTES.add(i64::try_from(buf.len()).unwrap_or(i64::MAX));
-        let (outcome, _) = timed(Some(&metrics::WAL_WRITE), || self.file.write_at(buf, offset));
+        let (outcome, _) =
+            self.timed(Some(&metrics::WAL_WRITE), || self.file.write_at(buf, offset));
         outcome
     }
 
@@ -204,16 +211,16 @@ impl File for MeasuredFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        pause(|| self.file.set_len(len))
+        self.pending.track(|| self.file.set_len(len))
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        pause(|| self.file.allocate(len))
+        self.pending.track(|| self.file.allocate(len))
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
         let histogram = (self.kind == FileKind::Wal).then_some(&*metrics::WAL_WRITE);
-        let (outcome, _) = timed(histogram, || self.file.write_zeros(offset, len));
+        let (outcome, _) = self.timed(histogram, || self.file.write_zeros(offset, len));
         outcome
     }
 

@@ -1,12 +1,15 @@
 //! Connects the peer transport to [`member::incoming`], and records metrics for received database
 //! snapshots.
 
+use super::shared::Shared;
 use api::raft::SnapshotMetadata;
 use disk::RealDisk;
 use member::incoming::{IncomingSnapshot, SnapshotReceiver};
 use rafthttp::DbSnapshotSink;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Bytes to write between syncs of an incoming snapshot. Syncing a GiB at once would block WAL
@@ -19,30 +22,36 @@ pub fn receiver(snap_dir: PathBuf) -> SnapshotReceiver {
 }
 
 /// Returns the sink through which the transport writes `snapshot`.
-pub fn sink(snapshot: IncomingSnapshot) -> Box<dyn DbSnapshotSink> {
-    Box::new(Sink { snapshot, started: Instant::now() })
+pub fn sink(snapshot: IncomingSnapshot, shared: Arc<Shared>) -> Box<dyn DbSnapshotSink> {
+    Box::new(Sink { snapshot, shared, started: Instant::now() })
 }
 
 struct Sink {
     snapshot: IncomingSnapshot,
+    shared: Arc<Shared>,
     started: Instant,
 }
 
 impl DbSnapshotSink for Sink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.snapshot.write(bytes)
+        self.shared.pending_io.track(|| self.snapshot.write(bytes))
     }
 
     fn finish(self: Box<Self>, metadata: &mut SnapshotMetadata) -> io::Result<()> {
-        let bytes = self.snapshot.written();
+        let Sink { snapshot, shared, started } = *self;
+        let bytes = snapshot.written();
+
         let sync_started = Instant::now();
-        let synced = self.snapshot.sync()?;
+        let synced = shared.pending_io.track(|| snapshot.sync())?;
+        shared.snapshot_save_steps.fetch_add(1, Ordering::Relaxed);
         metrics::SNAP_DB_FSYNC.observe_seconds(sync_started.elapsed());
 
-        let path = synced.commit(metadata)?;
+        let path = shared.pending_io.track(|| synced.commit(metadata))?;
+        shared.snapshot_save_steps.fetch_add(1, Ordering::Relaxed);
+
         let size = gocompat::format_bytes(bytes);
         tracing::info!(path = %path.display(), bytes, size, "saved database snapshot to disk");
-        metrics::SNAP_DB_SAVE.observe_seconds(self.started.elapsed());
+        metrics::SNAP_DB_SAVE.observe_seconds(started.elapsed());
         Ok(())
     }
 

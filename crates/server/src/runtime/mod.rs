@@ -36,6 +36,7 @@ mod memory;
 pub mod net;
 mod parallelism;
 mod peers;
+mod pending_io;
 pub mod readers;
 mod repair;
 pub mod reply_batcher;

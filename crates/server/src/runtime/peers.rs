@@ -238,6 +238,12 @@ impl Peers {
         self.known = current;
     }
 
+    /// Returns a counter that grows while a long transfer to this member arrives or is saved.
+    pub fn bulk_received(&self) -> u64 {
+        let received = self.transport.as_ref().map_or(0, Transport::bulk_received);
+        received + self.shared.snapshot_save_steps.load(Ordering::Relaxed)
+    }
+
     /// Returns the time at which each connected peer became active, on the runtime's clock.
     pub fn active_since_ms(&self, now_ms: u64) -> BTreeMap<MemberId, u64> {
         let Some(transport) = &self.transport else { return BTreeMap::new() };
@@ -568,7 +574,9 @@ impl LocalMember for PeerHandler {
         let Some(snapshot) = &message.snapshot else {
             return Err(io::Error::other("the raft message carries no snapshot"));
         };
-        self.snapshots.begin(snapshot.metadata.index).map(incoming::sink)
+
+        let file = self.snapshots.begin(snapshot.metadata.index)?;
+        Ok(incoming::sink(file, self.shared.clone()))
     }
 }
 

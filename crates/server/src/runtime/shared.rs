@@ -2,6 +2,7 @@
 
 use super::clock::Clock;
 use super::lifecycle::Lifecycle;
+use super::pending_io::PendingIo;
 use super::scheduler::Scheduler;
 use super::status::Status;
 use super::{auth, db_snapshot, security, stats};
@@ -9,6 +10,7 @@ use api::Revision;
 use parking_lot::Mutex;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use store::{Applied, Published, StatePin, StatePins};
 use tokio::sync::watch;
@@ -18,6 +20,9 @@ pub struct Shared {
     /// The latest applied state that the core thread has published.
     pub applied: AppliedState,
     pub status: Status,
+    pub pending_io: PendingIo,
+    /// Counts the finished steps that make received database snapshots durable.
+    pub snapshot_save_steps: AtomicU64,
     pub limits: Limits,
     /// `None` without `--limits-file`.
     pub tenant_limits: Option<Arc<super::limits::TenantLimits>>,

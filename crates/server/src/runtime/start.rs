@@ -13,6 +13,7 @@ use super::lifecycle::{ExitReason, Host, Lifecycle, Phase};
 use super::limits::TenantLimits;
 use super::parallelism::Parallelism;
 use super::peers::{PeerHandler, Peers};
+use super::pending_io::PendingIo;
 use super::readers::Readers;
 use super::responder::{Responder, WorkerId};
 use super::scheduler::Scheduler;
@@ -119,7 +120,8 @@ pub fn run(
         drop(close_audit);
         lifecycle.wait_for_threads();
 
-        let boot = boot_config(&config, Ok(InitialCluster::default()), Clock::start())?;
+        let initial = Ok(InitialCluster::default());
+        let boot = boot_config(&config, initial, Clock::start(), PendingIo::default())?;
         order.execute(&boot)?;
         return Ok(ExitReason::NeedsRepair(fatal));
     }
@@ -180,14 +182,14 @@ fn serve(
     let Some(started) = start_member(config, &credentials, &peer_listeners, clock, had_wal)? else {
         return Ok(ExitReason::Requested);
     };
-    let Started { member, wal, remotes, collector, booting } = started;
+    let Started { member, wal, pending_io, remotes, collector, booting } = started;
     let identity = member.identity();
     let checker = check_member(config, verify, &credentials, &member, booting, had_wal)?;
 
     // Create the state and the queues that connect the threads.
     let parallelism = Parallelism::within(config.memory_plan());
     let shared = shared_state(config, lifecycle, &credentials, &member, clock, parallelism.cpus)?;
-    let shared = Arc::new(Shared { tenant_limits, audit, ..shared });
+    let shared = Arc::new(Shared { tenant_limits, audit, pending_io, ..shared });
     *running.lock() = Some(shared.clone());
     let (inbox, messages) = queue(INBOX_MAX);
     let (jobs, job_queue) = bounded(2);
@@ -206,6 +208,7 @@ fn serve(
         readers: &readers,
     };
     wiring.start_memory_monitor()?;
+    wiring.start_disk_monitor()?;
     wiring.start_limits_monitor()?;
     wiring.start_spooler()?;
     wiring.start_watch_hubs(&member, hub_queues, clock)?;
@@ -305,7 +308,7 @@ fn check_member(
     Ok(checker)
 }
 
-/// Creates the state that the member's threads share, without limits and an audit log.
+/// Creates the state that the member's threads share, without limits, audit log and pending I/O.
 fn shared_state(
     config: &Config,
     lifecycle: &Lifecycle,
@@ -321,6 +324,8 @@ fn shared_state(
         audit: None,
         applied: AppliedState::new(member.applied().clone(), config.quota_bytes(), clock),
         status: Status::new(member, timeout),
+        pending_io: PendingIo::default(),
+        snapshot_save_steps: Default::default(),
         memory: super::memory::Memory::new(config.memory_plan()),
         lifecycle: lifecycle.clone(),
         scheduler: Scheduler::new(config.background_cpu_percent, cpus),
@@ -384,6 +389,12 @@ impl Wiring<'_> {
     fn start_memory_monitor(&self) -> Result<(), Fatal> {
         let shared = self.shared.clone();
         spawn("memory-monitor", move || super::memory::monitor(&shared))?;
+        Ok(())
+    }
+
+    fn start_disk_monitor(&self) -> Result<(), Fatal> {
+        let shared = self.shared.clone();
+        spawn("disk-monitor", move || shared.pending_io.monitor(&shared.lifecycle))?;
         Ok(())
     }
 
@@ -513,6 +524,7 @@ fn snap_dir(config: &Config) -> PathBuf {
 struct Started {
     member: Member<Responder>,
     wal: member::WalWriter,
+    pending_io: PendingIo,
     /// The member list of the cluster that it has just joined, if any.
     remotes: Vec<MemberInfo>,
     collector: Option<Collector>,
@@ -546,7 +558,10 @@ fn start_member(
 
     let collector = Collector::from_config(config)?;
     super::summary::log(config, has_wal);
-    let boot = BootConfig { joined: start.joined, ..boot_config(config, initial, clock)? };
+
+    let pending_io = PendingIo::default();
+    let boot = boot_config(config, initial, clock, pending_io.clone())?;
+    let boot = BootConfig { joined: start.joined, ..boot };
 
     // Open the member's files, and repair them if that fails and the operator wants it.
     let booting = Instant::now();
@@ -586,7 +601,7 @@ fn start_member(
         );
     }
 
-    Ok(Some(Started { member, wal, remotes: start.remotes, collector, booting }))
+    Ok(Some(Started { member, wal, pending_io, remotes: start.remotes, collector, booting }))
 }
 
 /// Determines the cluster for a new WAL. The inner error matters only if one is needed.
@@ -651,6 +666,7 @@ fn boot_config(
     config: &Config,
     initial: Result<InitialCluster, String>,
     clock: Clock,
+    pending_io: PendingIo,
 ) -> Result<BootConfig, Fatal> {
     let data_dir = config.data_path();
     let layout = Layout::new(&data_dir, None);
@@ -660,7 +676,7 @@ fn boot_config(
     let sync_tag = if config.unsafe_no_fsync { None } else { Some(random_seed()? as u32) };
 
     Ok(BootConfig {
-        disk: measured(!config.unsafe_no_fsync)?,
+        disk: measured(!config.unsafe_no_fsync, pending_io)?,
         data_dir,
         wal_dir: config.wal_path(),
         wal: wal::WalOptions { sync_tag, ..wal::WalOptions::default() },
@@ -817,7 +833,7 @@ mod tests {
     fn booted(text: &str) -> BootConfig {
         let mut config = Config { memory_limit: 16 << 30, ..Config::default() };
         crate::config::read_file(text, &mut config).unwrap();
-        boot_config(&config, Err("unused".into()), Clock::start()).unwrap()
+        boot_config(&config, Err("unused".into()), Clock::start(), PendingIo::default()).unwrap()
     }
 
     #[test]

@@ -1,0 +1,71 @@
+//! Tracks the disk writes and syncs that have not returned. Latency histograms cannot show a hung
+//! disk, because they count only the calls that have finished.
+
+use super::lifecycle::Lifecycle;
+use super::watchdog;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Age from which a pending call is logged, and the interval between the checks for one.
+const LOG_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The start times of one member's pending calls, at most one per thread. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct PendingIo(Arc<Mutex<Vec<Instant>>>);
+
+impl PendingIo {
+    /// Runs a `call` that changes the disk, with the calling thread's watchdog paused.
+    pub fn track<T>(&self, call: impl FnOnce() -> T) -> T {
+        let started = Instant::now();
+        self.0.lock().push(started);
+
+        let result = watchdog::pause(call);
+
+        let mut pending = self.0.lock();
+        if let Some(position) = pending.iter().position(|other| *other == started) {
+            pending.swap_remove(position);
+        }
+        result
+    }
+
+    /// Returns the age of the oldest pending call, or zero if there is none.
+    pub fn age(&self) -> Duration {
+        self.oldest().map_or(Duration::ZERO, |started| started.elapsed())
+    }
+
+    fn oldest(&self) -> Option<Instant> {
+        self.0.lock().iter().min().copied()
+    }
+
+    /// Logs old pending calls until the member stops. This needs its own thread, because the core
+    /// thread may be the one that waits.
+    pub fn monitor(&self, lifecycle: &Lifecycle) {
+        while lifecycle.sleep(LOG_INTERVAL) {
+            let age = self.age();
+            if age >= LOG_INTERVAL {
+                let pending_for = gocompat::format_duration(age);
+                tracing::warn!(pending_for, "a disk write or sync has not returned");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oldest_call_counts_until_it_returns() {
+        let pending = PendingIo::default();
+
+        pending.track(|| {
+            let first = pending.oldest();
+            assert!(first.is_some());
+
+            pending.track(|| assert_eq!(pending.oldest(), first));
+            assert_eq!(pending.oldest(), first);
+        });
+        assert_eq!(pending.oldest(), None);
+    }
+}
