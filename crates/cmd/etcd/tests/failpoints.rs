@@ -849,8 +849,8 @@ fn failed_defrag_returns_error_and_member_keeps_serving() {
 }
 
 /// Blocks a lone member at the failpoint `name` for longer than the request timeout, and returns
-/// the response to `/livez`.
-fn livez_while_blocked_at(name: &str) -> oxetcd_e2e::web::Reply {
+/// the responses to `/livez`, `/readyz`, `/health` and `/metrics`.
+fn probe_while_blocked_at(name: &str) -> [oxetcd_e2e::web::Reply; 4] {
     let dir = TempDir::new(&format!("livez-{name}"));
     let address = format!("127.0.0.1:{}", free_port());
     let flags = [
@@ -871,22 +871,30 @@ fn livez_while_blocked_at(name: &str) -> oxetcd_e2e::web::Reply {
     wait(async { tokio::time::timeout(Duration::from_secs(10), retries).await })
         .expect_err("the member must be blocked");
 
-    oxetcd_e2e::web::send(&address, "GET", "/livez?verbose", &[], "")
+    ["/livez?verbose", "/readyz", "/health", "/metrics"]
+        .map(|path| oxetcd_e2e::web::send(&address, "GET", path, &[], ""))
 }
 
 #[test]
 fn livez_fails_when_the_core_thread_is_stuck() {
-    let reply = livez_while_blocked_at("raftBeforeSave");
+    let [reply, ..] = probe_while_blocked_at("raftBeforeSave");
     assert_eq!(reply.status, 503);
     assert!(reply.body.contains("the core thread is stuck"), "{}", reply.body);
 }
 
 #[test]
 fn livez_passes_during_a_slow_apply() {
-    assert_eq!(livez_while_blocked_at("beforeApplyOneEntryNormal").status, 200);
+    let [livez, readyz, ..] = probe_while_blocked_at("beforeApplyOneEntryNormal");
+    assert_eq!(livez.status, 200);
+    assert_eq!(readyz.status, 503);
 }
 
 #[test]
-fn livez_passes_during_a_hung_sync() {
-    assert_eq!(livez_while_blocked_at("walBeforeSync").body, "[+]serializable_read ok\nok\n");
+fn lone_member_with_a_hung_sync_is_live_but_not_ready() {
+    let [livez, readyz, health, metrics] = probe_while_blocked_at("walBeforeSync");
+    assert_eq!(livez.body, "[+]serializable_read ok\nok\n");
+
+    assert_eq!(readyz.status, 503);
+    assert!(health.body.contains("WAL syncs are stalled"), "{}", health.body);
+    assert!(metrics.body.contains("oxetcd_server_stalled{cause=\"wal\"} 1"));
 }

@@ -29,7 +29,7 @@ pub use limit::Limit;
 pub use peers::PeerMetrics;
 #[doc(hidden)]
 pub use process::parses_proc_file;
-pub use stats::{BackupStats, KeyFileStats, MemberStats, Progress, RaftStats};
+pub use stats::{BackupStats, HealthStats, KeyFileStats, MemberStats, Progress, RaftStats};
 pub use table::*;
 pub use tenancy::{AuditStats, LimitStats, LimitsStats};
 

@@ -28,6 +28,7 @@ pub struct MemberStats {
     /// Number of pending proposals.
     pub pending: u64,
     pub raft: RaftStats,
+    pub health: HealthStats,
     pub peers: Vec<PeerMetrics>,
     /// IDs of all cluster members.
     pub members: Vec<u64>,
@@ -38,6 +39,33 @@ pub struct MemberStats {
     pub limits: Option<LimitsStats>,
     /// `None` without `--audit-log-path`.
     pub audit: Option<AuditStats>,
+}
+
+/// The work that makes no progress, as far as one member knows.
+#[derive(Clone, Debug, Default)]
+pub struct HealthStats {
+    /// Each cause of a stall, and whether it is the reason why this member is not ready.
+    pub causes: Vec<(&'static str, bool)>,
+    /// The ID of each stalled member, and the cause.
+    pub stalled_members: Vec<(u64, &'static str)>,
+    /// Age of the oldest disk write or sync that has not returned.
+    pub pending_sync: std::time::Duration,
+}
+
+fn health(families: &mut Families, stats: &HealthStats) {
+    let causes =
+        stats.causes.iter().map(|&(cause, on)| gauge_metric(&[("cause", cause)], flag(on)));
+    let help = "1 for the stage whose lack of progress makes this member not ready, 0 otherwise.";
+    families.add("oxetcd_server_stalled", help, MetricType::GAUGE, causes.collect());
+
+    let members = stats.stalled_members.iter().map(|&(id, cause)| {
+        gauge_metric(&[("member_id", format!("{id:x}").as_str()), ("cause", cause)], 1.0)
+    });
+    let help = "1 for each member that makes no progress, according to this member or its leader.";
+    families.add("oxetcd_member_stalled", help, MetricType::GAUGE, members.collect());
+
+    let help = "Age of the oldest disk write or sync that has not returned, or 0.";
+    families.gauge("oxetcd_disk_pending_sync_seconds", help, stats.pending_sync.as_secs_f64());
 }
 
 /// The state of continuous backup, as far as one member knows.
@@ -127,6 +155,7 @@ fn flag(on: bool) -> f64 {
 
 pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
     identity(families, stats);
+    health(families, &stats.health);
     if let Some(backup_stats) = &stats.backup {
         backup(families, backup_stats);
     }

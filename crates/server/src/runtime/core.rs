@@ -15,7 +15,7 @@ use super::stats::MetricsRecorder;
 use super::wal_thread::WalHandle;
 use super::watchdog;
 use api::MemberId;
-use member::{Effects, Fatal, Input, IoProgress, Member, Output, Verify};
+use member::{Effects, Fatal, Input, IoProgress, Member, Output, Stall, Verify};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
@@ -272,6 +272,7 @@ impl Core {
         let started = Instant::now();
         let compacts = self.member.compacts_at(now);
         let applies_inline = !self.member.is_pipelined();
+        self.shared.status.enter_stage(Stall::Apply);
 
         // One entry can take any time to apply, and a restart would only replay it.
         let effects = if applies_inline && self.member.apply_gap() > 0 {
@@ -301,6 +302,7 @@ impl Core {
         self.update_health();
         self.deliver(effects.outputs);
 
+        self.shared.status.enter_stage(Stall::Wal);
         let synced = watchdog::pause(|| self.wal.submit(effects.wal_tasks))?;
         let Some(done) = synced else { return Ok(false) };
         self.member.handle(now, Input::WalSynced(Box::new(done)))?;
@@ -312,6 +314,7 @@ impl Core {
         self.hub.report_gap(self.member.applied());
         self.recorder.publish_status(&self.member, &self.shared.stats);
         self.shared.status.set_wait(self.member.wait());
+        self.shared.status.set_stall(self.member.stall());
         self.shared.status.set_leader(self.member.leader());
 
         // Peers lower their vote floors to this position, so it must not lag.

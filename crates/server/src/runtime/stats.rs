@@ -3,11 +3,12 @@
 //! briefly held lock.
 
 use super::events::size_text;
+use super::shared::Shared;
 use super::slow;
 use crate::config::Config;
 use api::MemberId;
-use member::{ActionCounts, Member, MemberStats};
-use metrics::{Progress, RaftStats};
+use member::{ActionCounts, Member, MemberStats, Stall, Stalls};
+use metrics::{HealthStats, Progress, RaftStats};
 use parking_lot::Mutex;
 use raft::progress::ProgressState;
 use std::time::{Duration, Instant, SystemTime};
@@ -21,6 +22,31 @@ pub struct CoreStatus {
     pub db_size: i64,
     pub db_in_use: i64,
     pub pending: usize,
+    pub stalls: Stalls,
+}
+
+/// Returns the current stalls for a scrape, even if the core thread is blocked.
+pub fn health(shared: &Shared, status: &CoreStatus) -> HealthStats {
+    let own = shared.status.stall();
+    let causes = [
+        Stall::Wal,
+        Stall::Backend,
+        Stall::Apply,
+        Stall::Replication,
+        Stall::Proposals,
+        Stall::Quorum,
+    ];
+
+    let mut stalls = status.stalls.clone();
+    if let Some(stall) = own.filter(|stall| *stall != Stall::Quorum) {
+        stalls.insert(MemberId(status.raft.id), stall);
+    }
+
+    HealthStats {
+        causes: causes.map(|cause| (cause.name(), own == Some(cause))).to_vec(),
+        stalled_members: stalls.iter().map(|(id, stall)| (id.0, stall.name())).collect(),
+        pending_sync: shared.pending_io.age(),
+    }
 }
 
 /// Sets the metrics through which the doctor compares the members' settings.
@@ -153,6 +179,7 @@ impl MetricsRecorder {
         shared_status.db_size = stats.db_size;
         shared_status.db_in_use = stats.db_in_use;
         shared_status.pending = stats.pending;
+        shared_status.stalls.clone_from(member.stalls());
 
         copy_raft_status(member, &status, &mut shared_status.raft);
     }

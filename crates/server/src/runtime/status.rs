@@ -3,7 +3,7 @@
 use super::auth;
 use super::watchdog::Watchdog;
 use api::MemberId;
-use member::{Member, Wait};
+use member::{Member, Stall, Wait};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -16,6 +16,9 @@ pub struct Status {
     /// The leader's ID, or 0 if no leader is known.
     leader_id: AtomicU64,
     wait: Mutex<Option<Wait>>,
+    stall: Mutex<Option<Stall>>,
+    /// The stage that the core thread has entered last, and when.
+    stage: Mutex<Option<(Stall, Instant)>>,
     /// Whether this member is a learner.
     learner: AtomicBool,
     /// Whether this member was started as a replica.
@@ -45,6 +48,8 @@ impl Status {
             leader: watch::Sender::new(member.leader() != MemberId::NONE),
             leader_id: AtomicU64::new(member.leader().0),
             wait: Mutex::new(member.wait()),
+            stall: Mutex::default(),
+            stage: Mutex::default(),
             learner: AtomicBool::new(member.is_learner()),
             is_replica: member.is_replica(),
             healthy: watch::Sender::new(true),
@@ -90,6 +95,25 @@ impl Status {
 
     pub fn set_wait(&self, wait: Option<Wait>) {
         *self.wait.lock() = wait;
+    }
+
+    /// Returns [`Member::stall`], or the stage in which the core thread has been blocked for a
+    /// request timeout. A lone member syncs and applies on that thread, so its timers stop too.
+    pub fn stall(&self) -> Option<Stall> {
+        let entered = *self.stage.lock();
+        match entered {
+            Some((stage, since)) if since.elapsed() >= self.timeout => Some(stage),
+            _ => *self.stall.lock(),
+        }
+    }
+
+    pub fn set_stall(&self, stall: Option<Stall>) {
+        *self.stall.lock() = stall;
+    }
+
+    /// Records what to report if the core thread blocks before its next call.
+    pub fn enter_stage(&self, stage: Stall) {
+        *self.stage.lock() = Some((stage, Instant::now()));
     }
 
     /// Subscribes to the overall gRPC health status.

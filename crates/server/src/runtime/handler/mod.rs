@@ -13,7 +13,7 @@ use super::readers::{Readers, queue_full};
 use super::reply_batcher::{self};
 use super::responder::{Responder, WorkerId};
 use super::shared::Shared;
-use super::{hub, streams};
+use super::{hub, stats, streams};
 use crate::config::Url;
 use api::Identity;
 use api::pb::etcdserverpb as pb;
@@ -34,9 +34,9 @@ use store::Cost;
 use store::auth::AccessType;
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Extra time beyond the request timeout that a network thread waits for a lease keepalive. It lets
-/// the core thread's more specific error arrive before the network thread's generic timeout.
-const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
+/// Extra time beyond the request timeout that a network thread waits for a keepalive or a probe. It
+/// lets the core thread's more specific error arrive before the network thread's generic timeout.
+const DEADLINE_GRACE: Duration = Duration::from_secs(1);
 
 /// Maximum time that a write waits for its prefetch. It leaves most of the 5 s that clients usually
 /// allow.
@@ -253,10 +253,15 @@ impl Handler {
             self.admit(caller, responder, request);
         }
 
+        self.with_deadline(renewed)
+    }
+
+    /// Makes `pending` fail after the request timeout, even if the core thread is blocked.
+    fn with_deadline(&self, pending: ResponseReceiver) -> ResponseReceiver {
         let (out, response) = oneshot::channel();
-        let renewed = tokio::time::timeout(self.shared.limits.timeout + KEEP_ALIVE_GRACE, renewed);
+        let pending = tokio::time::timeout(self.shared.limits.timeout + DEADLINE_GRACE, pending);
         tokio::spawn(async move {
-            let outcome = match renewed.await {
+            let outcome = match pending.await {
                 Ok(outcome) => outcome.unwrap_or(Err(api::Error::Stopped)),
                 Err(_) => Err(api::Error::Timeout),
             };
@@ -439,6 +444,12 @@ impl grpc::MemberApi for Handler {
             return response;
         }
 
+        // A read needs no disk and no large packet, so it can succeed while all writes fail.
+        if !serializable && let Some(stall) = self.shared.status.stall() {
+            responder.respond(Err(api::Error::Other(stall.to_string().into())));
+            return response;
+        }
+
         // The probe only needs the read to succeed, so the key is arbitrary.
         let range = pb::RangeRequest {
             key: Bytes::from_static(b"\0"),
@@ -449,7 +460,7 @@ impl grpc::MemberApi for Handler {
         };
 
         self.dispatch(responder, Principal::Member, Request::Range(range));
-        response
+        if serializable { response } else { self.with_deadline(response) }
     }
 
     fn stats(&self) -> MemberStats {
@@ -466,6 +477,7 @@ impl grpc::MemberApi for Handler {
         let alarms = applied.alarms().into_iter();
 
         MemberStats {
+            health: stats::health(&self.shared, &status),
             backup: *self.shared.backup.lock(),
             limits: self.shared.tenant_limits.as_ref().map(|limits| limits.stats()),
             audit: self.shared.audit.as_ref().map(|log| log.stats()),
