@@ -4,7 +4,7 @@
 //! however it arrives, in an entry or in a database snapshot. The timeline lives only in memory:
 //! after a restart, the other members' timelines cover the past.
 
-use crate::{Action, ActionCounts, Member};
+use crate::{Action, ActionCounts, Member, Stall, Stalls};
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{Outage, TimelineEvent};
 use api::{MemberId, Term};
@@ -26,7 +26,7 @@ const RECLAIM_INTERVAL_MS: u64 = 3_600_000;
 pub enum Kind {
     Election,
     Membership,
-    /// A member has started, or has become unreachable or reachable.
+    /// A member has started, or has become unreachable, reachable or stalled.
     Availability,
     Alarm,
     Backup,
@@ -84,6 +84,7 @@ pub struct Observation {
     leader: Option<(MemberId, Term)>,
     members: BTreeMap<MemberId, pb::Member>,
     connected: BTreeSet<MemberId>,
+    stalls: Stalls,
     /// The types of the active alarms.
     alarms: BTreeSet<&'static str>,
     actions: ActionCounts,
@@ -114,6 +115,7 @@ impl<T> Member<T> {
             leader: has_leader.then_some((status.leader, status.hard_state.term)),
             members: members.map(|member| (MemberId(member.id), member)).collect(),
             connected: self.active_since.keys().copied().collect(),
+            stalls: self.stalls.clone(),
             alarms: self.applied.alarms().iter().map(|a| a.alarm().as_str_name()).collect(),
             actions: self.counters.actions,
         }
@@ -183,6 +185,7 @@ impl Timeline {
         let previous = self.previous.take().unwrap_or_default();
 
         self.observe_peers(now_ms, &previous, &current);
+        self.observe_stalls(now_ms, &previous, &current);
         self.observe_leader(now_ms, &current);
         self.observe_actions(now_ms, &previous, &current);
 
@@ -216,6 +219,18 @@ impl Timeline {
                 let since_ms = absence.since_ms;
                 let text = format!("{} is unreachable", current.name(id));
                 self.record(since_ms, Event::fault(Kind::Availability, id, text));
+            }
+        }
+    }
+
+    /// Records only the start of a stall, because an election clears it without proof of recovery.
+    fn observe_stalls(&mut self, now_ms: u64, previous: &Observation, current: &Observation) {
+        for (&id, &stall) in &current.stalls {
+            let is_unreachable =
+                stall == Stall::Replication && self.missing_peers.contains_key(&id);
+            if !is_unreachable && previous.stalls.get(&id) != Some(&stall) {
+                let text = format!("{}: {stall}", current.name(id));
+                self.record(now_ms, Event::fault(Kind::Availability, id, text));
             }
         }
     }
@@ -379,6 +394,20 @@ mod tests {
                 "6000 m2 is the leader of term 2",
             ]
         );
+    }
+
+    #[test]
+    fn a_stall_is_one_event_unless_the_member_is_unreachable() {
+        let mut timeline = Timeline::default();
+        timeline.observe(0, healthy());
+        for now_ms in [100, 200] {
+            timeline
+                .observe(now_ms, Observation { stalls: [(PEER, Stall::Wal)].into(), ..healthy() });
+        }
+
+        let stalls = [(PEER, Stall::Replication)].into();
+        timeline.observe(300, Observation { stalls, ..isolated() });
+        assert_eq!(lines(&timeline)[2..], [format!("100 m2: {}", Stall::Wal)]);
     }
 
     #[test]
