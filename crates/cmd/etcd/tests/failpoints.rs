@@ -897,4 +897,5 @@ fn lone_member_with_a_hung_sync_is_live_but_not_ready() {
     assert_eq!(readyz.status, 503);
     assert!(health.body.contains("WAL syncs are stalled"), "{}", health.body);
     assert!(metrics.body.contains("oxetcd_server_stalled{cause=\"wal\"} 1"));
+    assert!(metrics.body.contains("etcd_server_has_leader 0"));
 }

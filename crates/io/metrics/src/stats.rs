@@ -166,7 +166,12 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
         tenancy::audit(families, audit);
     }
 
+    // A stalled leader counts as none, so that Go etcd's alert rules fire. A lone member cannot
+    // step down, and counts no failed proposals while its core thread is blocked.
     let raft = &stats.raft;
+    let is_stalled = stats.health.causes.iter().any(|&(_, on)| on);
+    let is_stalled_leader = is_stalled && raft.lead == raft.id;
+
     for (name, help, value) in [
         (
             "etcd_debugging_auth_revision",
@@ -202,7 +207,7 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
         (
             "etcd_server_has_leader",
             "Whether or not a leader exists. 1 is existence, 0 is not.",
-            flag(raft.lead != 0),
+            flag(raft.lead != 0 && !is_stalled_leader),
         ),
         (
             "etcd_server_is_leader",
