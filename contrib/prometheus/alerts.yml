@@ -12,17 +12,31 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} is down.'
           runbook: docs/operations/alerts.md#etcdmemberdown
+      - alert: EtcdMemberStalled
+        # Uses each member's own report, so a dead member fires only EtcdMemberDown. The average
+        # bridges elections, which restart the detection.
+        expr: |
+          avg_over_time(oxetcd_server_stalled{cause!="quorum"}[2m]) > 0.5
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} is running but cannot serve writes (cause: {{ $labels.cause }}).'
+          runbook: docs/operations/alerts.md#etcdmemberstalled
       - alert: EtcdMajorityInDanger
         # Counts only voters. A member that is down has the role that it last reported.
+        # A stalled voter counts as down.
         expr: |
-          sum by (job) (up{job=~".*etcd.*"} unless on (job, instance) last_over_time(etcd_server_is_learner[7d]) == 1)
+          sum by (job) ((up{job=~".*etcd.*"} unless on (job, instance) avg_over_time(oxetcd_server_stalled{cause!="quorum"}[2m]) > 0.5 or 0 * up{job=~".*etcd.*"})
+            unless on (job, instance) last_over_time(etcd_server_is_learner[7d]) == 1)
           <= floor((count by (job) (up{job=~".*etcd.*"} unless on (job, instance) last_over_time(etcd_server_is_learner[7d]) == 1) > 2) / 2) + 1
-          and min by (job) (up{job=~".*etcd.*"} unless on (job, instance) last_over_time(etcd_server_is_learner[7d]) == 1) == 0
+          and min by (job) ((up{job=~".*etcd.*"} unless on (job, instance) avg_over_time(oxetcd_server_stalled{cause!="quorum"}[2m]) > 0.5 or 0 * up{job=~".*etcd.*"})
+            unless on (job, instance) last_over_time(etcd_server_is_learner[7d]) == 1) == 0
         for: 3m
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.job }}: quorum is lost or at risk ({{ $value }} voters are up).'
+          summary: '{{ $labels.job }}: quorum is lost or at risk ({{ $value }} voters are working).'
           runbook: docs/operations/alerts.md#etcdmajorityindanger
       - alert: EtcdNoLeader
         expr: |
@@ -99,12 +113,13 @@ groups:
           runbook: docs/operations/alerts.md#etcddiskslow
       - alert: EtcdDiskStalls
         expr: |
-          histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 1
+          max by (job, instance) (oxetcd_disk_pending_sync_seconds) > 1
+          or histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 1
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }}: p99 WAL fsync latency is {{ $value }} s, as long as an election timeout.'
+          summary: '{{ $labels.instance }}: disk syncs take {{ $value }} s, at least as long as an election timeout.'
           runbook: docs/operations/alerts.md#etcddiskstalls
       - alert: EtcdPeersSlow
         expr: |

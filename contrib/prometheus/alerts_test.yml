@@ -111,3 +111,61 @@ tests:
           - {labels: '{alertname="EtcdRequestsFail"}', value: 1}
           - {labels: '{alertname="EtcdAlarm"}', value: 1}
           - {labels: '{alertname="EtcdDiskFull"}', value: 1}
+
+  - name: a sync that never returns is a disk stall
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="m1"}', values: 1x20}
+      - {series: 'up{job="etcd", instance="m2"}', values: 1x20}
+      - {series: 'up{job="etcd", instance="m3"}', values: 1x20}
+      - {series: 'oxetcd_disk_pending_sync_seconds{job="etcd", instance="m1"}', values: 0+60x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="EtcdDiskStalls"}', value: 1}
+
+  - name: a stalled voter endangers the quorum
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="m1"}', values: 1x20}
+      - {series: 'up{job="etcd", instance="m2"}', values: 1x20}
+      - {series: 'up{job="etcd", instance="m3"}', values: 1x20}
+      - {series: 'oxetcd_server_stalled{job="etcd", instance="m2", cause="replication"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="EtcdMemberStalled"}', value: 1}
+          - {labels: '{alertname="EtcdMajorityInDanger"}', value: 1}
+
+  - name: the quorum is lost when all voters are stalled
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="m1"}', values: 1x20}
+      - {series: 'up{job="etcd", instance="m2"}', values: 1x20}
+      - {series: 'up{job="etcd", instance="m3"}', values: 1x20}
+      - {series: 'oxetcd_server_stalled{job="etcd", instance="m1", cause="wal"}', values: 1x20}
+      - {series: 'oxetcd_server_stalled{job="etcd", instance="m2", cause="wal"}', values: 1x20}
+      - {series: 'oxetcd_server_stalled{job="etcd", instance="m3", cause="wal"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="EtcdMemberStalled"}', value: 3}
+          - {labels: '{alertname="EtcdMajorityInDanger"}', value: 1}
+
+  - name: a stalled learner does not endanger the quorum
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="m1"}', values: 1x20}
+      - {series: 'up{job="etcd", instance="m2"}', values: 1x20}
+      - {series: 'up{job="etcd", instance="m3"}', values: 1x20}
+      - {series: 'up{job="etcd", instance="r1"}', values: 1x20}
+      - {series: 'etcd_server_is_learner{job="etcd", instance="r1"}', values: 1x20}
+      - {series: 'oxetcd_server_stalled{job="etcd", instance="r1", cause="wal"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="EtcdMemberStalled"}', value: 1}
