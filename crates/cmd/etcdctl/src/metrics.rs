@@ -50,6 +50,16 @@ impl Metrics {
         })
     }
 
+    /// Returns the stall of member `id`, if the exporting member knows of one.
+    pub fn stall_of(&self, id: u64) -> Option<member::Stall> {
+        const NAME: &str = "oxetcd_member_stalled";
+
+        let id = format!("{id:x}");
+        let mut series = self.by_label(NAME, "member_id").zip(self.by_label(NAME, "cause"));
+        let (_, (cause, _)) = series.find(|((member, value), _)| *member == id && *value > 0.0)?;
+        serde_json::from_value(cause.into()).ok()
+    }
+
     /// Returns a histogram, summed over all labels, with its buckets sorted by upper bound.
     pub fn histogram(&self, name: &str) -> Histogram {
         let mut buckets: Vec<(f64, f64)> = Vec::new();

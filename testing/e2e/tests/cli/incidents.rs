@@ -276,6 +276,20 @@ fn peer_url_that_accepts_no_new_connections_is_found() {
 }
 
 #[test]
+fn doctor_adds_no_raft_entry() {
+    let dir = TempDir::new("doctor-reads");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let etcdctl = Etcdctl::new(&server.client_url());
+    let index = || Report::wait_for(&etcdctl, &[]).0["members"][0]["raftIndex"].as_u64().unwrap();
+
+    // A new member adds a few entries by itself.
+    wait_until("an unchanged raft index", || {
+        let before = index();
+        (index() == before).then_some(())
+    });
+}
+
+#[test]
 fn suspended_member_is_not_taken_for_healthy() {
     let dir = TempDir::for_cluster("suspended");
     let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);

@@ -2,7 +2,7 @@
 //! can be tested without a cluster.
 
 use super::Severity::{self, Critical, Note, Warning};
-use super::{Diagnostics, Finding, Member, Scrape, State, reachability, trust};
+use super::{Diagnostics, Finding, Member, Scrape, State, progress, reachability, trust};
 use crate::hints;
 use crate::text::{shell_quoted, size};
 use api::pb::oxetcdpb::PeerProcess;
@@ -51,9 +51,11 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     let mut findings = Vec::new();
     check_identities(diagnostics, &mut findings);
     trust::check(diagnostics, &mut findings);
+    progress::check_stalls(diagnostics, &mut findings);
     check_quorum(diagnostics, &mut findings);
     check_alarms(diagnostics, &mut findings);
     reachability::check(diagnostics, &mut findings);
+    progress::check_probes(diagnostics, &mut findings);
     findings.extend(near_quota(diagnostics));
 
     for member in &diagnostics.members {
@@ -387,9 +389,8 @@ fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
     };
     let causes = Vec::from_iter(silent().map(describe)).join("; ");
 
-    // The Alarm RPC needs consensus. If it succeeded, the voters are unreachable only from this
-    // host.
-    if diagnostics.alarms.is_some() {
+    // If a linearizable read has succeeded, the voters are unreachable only from this host.
+    if diagnostics.current().any(Member::has_served_read) {
         let problem = format!(
             "only {up} of {all} voters are reachable from this host, but the cluster still has a \
              quorum: {causes}"
@@ -426,7 +427,7 @@ fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
 const WAITING_FOR_ENTRIES: &str = "oxetcd_waiting_for_entries";
 const FENCED: &str = "oxetcd_fenced";
 
-fn withholds_vote(member: &Member) -> bool {
+pub(super) fn withholds_vote(member: &Member) -> bool {
     let Ok(scrape) = &member.scrape else { return false };
     [WAITING_FOR_ENTRIES, FENCED].iter().any(|name| scrape.metrics.sum(name) == Some(1.0))
 }
@@ -440,6 +441,9 @@ fn no_single_leader(diagnostics: &Diagnostics, leaders: &BTreeSet<u64>) -> Optio
         Some(cluster_finding(Critical, "leader", problem, "correct the peer certificates"))
     } else if leaders.is_empty() && voters(diagnostics).any(withholds_vote) {
         let remedy = "follow the advice for the members that withhold their votes";
+        Some(cluster_finding(Critical, "leader", "no member has a leader", remedy))
+    } else if leaders.is_empty() && voters(diagnostics).any(|member| member.stall.is_some()) {
+        let remedy = "follow the advice for the stalled members";
         Some(cluster_finding(Critical, "leader", "no member has a leader", remedy))
     } else if leaders.is_empty() {
         let remedy = "check the members' logs for elections and the network between their peer \
@@ -505,7 +509,7 @@ fn is_limited_by_index(member: &Member) -> bool {
 fn corruption_remedy(diagnostics: &Diagnostics, blamed: Option<&Member>) -> String {
     let others_have_quorum = |blamed: &&Member| {
         let others = voters(diagnostics).filter(|m| m.id != blamed.id && m.is_running());
-        2 * others.count() > diagnostics.voter_count()
+        2 * others.filter(|member| member.stall.is_none()).count() > diagnostics.voter_count()
     };
 
     match blamed.filter(others_have_quorum) {
@@ -635,8 +639,8 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
         Err(reason) => {
             if member.state.is_ok() {
                 let problem = format!(
-                    "/metrics is unavailable ({reason}), so its disk, network, clock and \
-                     certificate were not checked"
+                    "/metrics is unavailable ({reason}), so its progress, disk, network, clock \
+                     and certificate were not checked"
                 );
                 let remedy = "allow this host to fetch /metrics from the member's client URL";
                 findings.push(member.finding(Note, "metrics", problem, remedy));
@@ -984,6 +988,7 @@ mod tests {
             endpoint: format!("http://h{id}:2379"),
             is_listed: true,
             state: Ok(state),
+            probe: Some(Ok(())),
             hash: Some(Hash { hash: 9, revision: 500, compacted: 1 }),
             scrape: Ok(Scrape {
                 certificate_days: Some(300),
@@ -996,7 +1001,7 @@ mod tests {
 
     fn cluster(count: u64) -> Diagnostics {
         let members = (1..=count).map(member).collect();
-        Diagnostics { members, is_listed: true, alarms: Some(Vec::new()), ..Diagnostics::default() }
+        Diagnostics { members, is_listed: true, ..Diagnostics::default() }
     }
 
     /// Returns three voters and the replica m4.
@@ -1006,6 +1011,32 @@ mod tests {
         replica.is_learner = true;
         replica.state.as_mut().unwrap().members = vec![api::pb::etcdserverpb::Member::default()];
         diagnostics
+    }
+
+    fn raise(diagnostics: &mut Diagnostics, alarm: &str) {
+        for member in &mut diagnostics.members {
+            member.state.as_mut().unwrap().errors.push(alarm.into());
+        }
+    }
+
+    /// Sets the metrics of the member at `index`.
+    fn export(diagnostics: &mut Diagnostics, index: usize, page: &str) {
+        let scrape = diagnostics.members[index].scrape.as_mut().unwrap();
+        scrape.metrics = crate::metrics::Metrics::parse(page);
+        progress::set_stalls(&mut diagnostics.members);
+    }
+
+    fn stalled(id: u64, cause: &str) -> String {
+        format!("oxetcd_member_stalled{{cause=\"{cause}\",member_id=\"{id:x}\"}} 1\n")
+    }
+
+    fn lose_leader(members: &mut [Member]) {
+        for member in members {
+            member.probe = None;
+            if let Ok(state) = &mut member.state {
+                state.leader = 0;
+            }
+        }
     }
 
     fn remedy_for(diagnostics: &Diagnostics, check: &str) -> Option<String> {
@@ -1240,12 +1271,6 @@ mod tests {
         assert_eq!(finding_keys(&cluster(9)), one(Warning, "size", ""));
 
         let mut diagnostics = cluster(3);
-        diagnostics.alarms = Some(vec![("NOSPACE".into(), 2)]);
-        assert_eq!(finding_keys(&diagnostics), one(Critical, "alarm", "m2"));
-
-        // If the Alarm RPC fails, alarms are taken from the Status errors.
-        diagnostics.alarms = None;
-        assert_eq!(finding_keys(&diagnostics), []);
         for at in [0, 2] {
             diagnostics.members[at].state.as_mut().unwrap().errors =
                 vec!["memberID:2  alarm:NOSPACE ".into()];
@@ -1257,8 +1282,7 @@ mod tests {
             diagnostics.members[at].state = Err("connection refused; start it".into());
         }
 
-        // A successful Alarm RPC proves a quorum, so the members are only unreachable from this
-        // host.
+        // A successful read proves a quorum, so the members are only unreachable from this host.
         let has_finding = |diagnostics: &Diagnostics, check| {
             diagnose(diagnostics).iter().any(|finding| finding.check == check)
         };
@@ -1268,7 +1292,7 @@ mod tests {
             diagnose(&diagnostics)
         );
 
-        diagnostics.alarms = None;
+        lose_leader(&mut diagnostics.members);
         assert!(!has_finding(&diagnostics, "reach"));
         let findings = diagnose(&diagnostics);
         assert_eq!((findings[0].check, findings[0].severity), ("quorum", Critical));
@@ -1432,7 +1456,8 @@ mod tests {
 
     #[test]
     fn silent_majority_may_be_a_partition() {
-        let mut diagnostics = Diagnostics { alarms: None, ..cluster(3) };
+        let mut diagnostics = cluster(3);
+        lose_leader(&mut diagnostics.members);
         for member in &mut diagnostics.members[1..] {
             member.state = Err("request timed out; check it".into());
         }
@@ -1441,9 +1466,15 @@ mod tests {
 
     #[test]
     fn corrupted_member_is_stopped_only_if_a_quorum_remains() {
-        for (voters, blamed, advice) in [(3, 1, "stop the"), (2, 1, "stop no"), (3, 0, "stop no")] {
-            let alarms = Some(vec![("CORRUPT".to_owned(), blamed)]);
-            let findings = diagnose(&Diagnostics { alarms, ..cluster(voters) });
+        for (voters, alarm, advice) in [
+            (3, "memberID:1 alarm:CORRUPT", "stop the"),
+            (2, "memberID:1 alarm:CORRUPT", "stop no"),
+            (3, "alarm:CORRUPT", "stop no"),
+        ] {
+            let mut diagnostics = cluster(voters);
+            raise(&mut diagnostics, alarm);
+
+            let findings = diagnose(&diagnostics);
             assert!(findings[0].remedy.starts_with(advice), "{findings:?}");
         }
     }
@@ -1454,7 +1485,7 @@ mod tests {
         let metrics = crate::metrics::Metrics::parse(page);
 
         let mut diagnostics = cluster(3);
-        diagnostics.alarms = Some(vec![("NOSPACE".into(), 1)]);
+        raise(&mut diagnostics, "memberID:1 alarm:NOSPACE");
         diagnostics.members[0].scrape = Ok(Scrape { metrics, ..Scrape::default() });
         assert!(diagnose(&diagnostics)[0].remedy.contains("--memory-limit"));
     }
@@ -1466,5 +1497,54 @@ mod tests {
 
         let command = diagnostics.members[0].replace_command();
         assert!(command.ends_with("--peer-urls='http://a$(id):2380'"), "{command}");
+    }
+
+    #[test]
+    fn stalled_member_is_named_and_adds_no_fault_tolerance() {
+        for count in [1, 3] {
+            let mut diagnostics = cluster(count);
+            let page = stalled(1, "wal") + "oxetcd_disk_pending_sync_seconds 21.2\n";
+            export(&mut diagnostics, 0, &page);
+
+            let findings = diagnose(&diagnostics);
+            assert_eq!(findings[0].severity, Critical);
+            assert_eq!(
+                findings[0].headline(),
+                "stall: m1: WAL syncs are stalled; a disk sync has been pending for 21 s"
+            );
+            assert_eq!(diagnostics.healthy_voter_count() as u64, count - 1);
+        }
+    }
+
+    #[test]
+    fn stalled_replication_names_the_former_leader() {
+        let mut diagnostics = cluster(3);
+        lose_leader(&mut diagnostics.members);
+        let page = [2, 3].map(|id| stalled(id, "replication")).concat();
+        export(&mut diagnostics, 0, &page);
+
+        let findings = super::super::once_each(&diagnose(&diagnostics));
+        assert_eq!(
+            findings[0].headline(),
+            "stall: m2, m3: replication from the former leader (m1) is stalled"
+        );
+    }
+
+    #[test]
+    fn dead_members_and_outdated_reports_are_not_stalls() {
+        let mut diagnostics = cluster(5);
+        diagnostics.members[4].state = Err("connection refused; start it".into());
+        lose_leader(&mut diagnostics.members[3..]);
+        export(&mut diagnostics, 0, &stalled(5, "replication"));
+        export(&mut diagnostics, 3, &stalled(2, "wal"));
+
+        assert_eq!(remedy_for(&diagnostics, "stall"), None);
+    }
+
+    #[test]
+    fn failed_probe_is_critical() {
+        let mut diagnostics = cluster(3);
+        diagnostics.members[1].probe = Some(Err("context deadline exceeded".into()));
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "probe", "m2"));
     }
 }

@@ -1,7 +1,7 @@
 //! Collects the data for `check doctor`. Each round queries all endpoints concurrently and gets a
 //! share of the timeout.
 
-use super::{Diagnostics, Hash, Liveness, Member, Scrape, State, reachability};
+use super::{Diagnostics, Hash, Liveness, Member, Scrape, State, progress, reachability};
 use crate::globals::Ctl;
 use crate::hints::{self, HintContext};
 use crate::metrics::Metrics;
@@ -51,26 +51,13 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
 
     let mut diagnostics = Diagnostics::new(ctl, members(ctl).await);
 
-    // Listing alarms goes through consensus, so only a member with a leader can do it.
-    let with_leader = diagnostics
-        .members
-        .iter()
-        .filter(|m| m.is_direct() && (!m.is_learner || m.is_replica()))
-        .filter(|m| m.state.as_ref().is_ok_and(|state| state.leader != 0));
-    let client = with_leader
-        .min_by_key(|m| (!m.is_listed, m.is_learner))
-        .map(|m| ctl.client.with_endpoint(&m.endpoint).with_timeout(share * 2));
-    let alarms = async { active_alarms(&client?).await };
-
     let left = ctl.timeout().saturating_sub(started.elapsed()).max(share * 4);
-    let hashes = fetch_hashes(ctl, &mut diagnostics, left);
-    let (alarms, ()) = tokio::join!(alarms, hashes);
-    diagnostics.alarms = alarms;
+    fetch_hashes(ctl, &mut diagnostics, left).await;
     diagnostics
 }
 
 /// Returns the status and metrics of every cluster member and of any other endpoint that the user
-/// gave. Does not fetch alarms or hashes.
+/// gave. Does not fetch hashes.
 pub async fn members(ctl: &Ctl) -> Vec<Member> {
     let listed = newest_given_list(ctl, ctl.timeout() / 10).await;
     members_of(ctl, listed.as_deref()).await
@@ -107,6 +94,8 @@ pub(super) async fn members_of(ctl: &Ctl, listed: Option<&[pb::Member]>) -> Vec<
             member.liveness = Liveness::Unknown;
         }
     }
+
+    progress::set_stalls(&mut members);
     members
 }
 
@@ -209,13 +198,17 @@ fn newest_list<'a>(servers: impl Iterator<Item = (u64, &'a State)>) -> Option<Ve
         .map(|(_, state)| state.members.clone())
 }
 
-async fn active_alarms(client: &Client) -> Option<Vec<(String, u64)>> {
-    let response = client.send(pb::AlarmRequest::default()).await.ok()?;
-    let alarms = response
-        .alarms
-        .iter()
-        .map(|alarm| (alarm.alarm().as_str_name().to_owned(), alarm.member_id));
-    Some(alarms.collect())
+/// Makes a linearizable read, which needs a quorum but adds no raft entry. It reads the member
+/// list, because that needs no permission for a key and does not count as key-value traffic.
+async fn probe(client: &Client, member: &Member) -> Option<Result<(), String>> {
+    if !member.claims_to_serve() {
+        return None;
+    }
+
+    match client.send(pb::MemberListRequest { linearizable: true }).await {
+        Err(e) if !e.is(&api::Error::PermissionDenied) => Some(Err(e.to_string())),
+        _ => Some(Ok(())),
+    }
 }
 
 /// Returns the endpoints to query: one client URL of each member, followed by any other endpoints
@@ -401,13 +394,15 @@ async fn query_member(
         return member;
     }
 
-    // Fetch the reports that only oxetcd serves.
-    let (activity, limits, inspection) = tokio::join!(
+    // Probe the member, and fetch the reports that only oxetcd serves.
+    let (read, activity, limits, inspection) = tokio::join!(
+        probe(&client, &member),
         client.send(ActivityRequest {}),
         client.send(LimitsRequest {}),
         client.send(InspectRequest::default()),
     );
 
+    member.probe = read;
     member.inspection = inspection.ok();
     member.limits = match limits {
         Err(client::Error::Rpc { code: client::Code::Unimplemented, message }) => {
@@ -445,7 +440,8 @@ async fn without_status(
         && let Some(inspection) = inspect(&client.with_own_failures(), 0, Some(login)).await
         && let Some(inspected) = with_details(member.clone(), inspection)
     {
-        return inspected;
+        let failure = Err("the login or the request for its status failed".to_owned());
+        return Member { probe: inspected.claims_to_serve().then_some(failure), ..inspected };
     }
 
     let explained = tokio::time::timeout(timeout, hints::explain(context, &member.endpoint)).await;

@@ -2,7 +2,7 @@
 //! remedies.
 //!
 //! ```text
-//! gather:   newest member list ─► Status, /metrics of each member ─► alarms, HashKV of voters
+//! gather:   newest member list ─► Status, /metrics, a read at each member ─► HashKV of voters
 //! diagnose: Diagnostics (plain data) ─► findings, most severe first
 //! report:   text or JSON
 //! ```
@@ -16,6 +16,7 @@ mod backup;
 mod diagnose;
 mod gather;
 mod placement;
+mod progress;
 mod reachability;
 mod report;
 mod sampler;
@@ -62,6 +63,11 @@ pub struct Member {
     pub liveness: Liveness,
     /// Whether the process has accepted a request for its status, and has not responded.
     pub is_hung: bool,
+    /// The stage in which the running member makes no progress, according to itself or the leader.
+    pub stall: Option<member::Stall>,
+    /// The outcome of a linearizable read. `None` if this host cannot reach the member, or if it
+    /// is known to serve none.
+    pub probe: Option<Result<(), String>>,
     /// The member's timeline and peer links. `None` if it is unreachable, runs Go etcd or denies
     /// access.
     pub inspection: Option<api::pb::oxetcdpb::Inspection>,
@@ -164,6 +170,8 @@ impl Default for Member {
             direct_error: None,
             liveness: Liveness::Unknown,
             is_hung: false,
+            stall: None,
+            probe: None,
             inspection: None,
             is_learner: false,
             state: Err(String::new()),
@@ -262,9 +270,6 @@ pub struct Diagnostics {
     pub members: Vec<Member>,
     /// Whether any endpoint returned the member list.
     pub is_listed: bool,
-    /// Active alarms, as (type, ID of the member that raised it). `None` if the request, which
-    /// needs consensus, failed.
-    pub alarms: Option<Vec<(String, u64)>>,
     /// For each voting member whose `HashKV` request returned no hash, the reason.
     pub unhashed: Vec<String>,
     /// The user's connection flags for the commands in remedies, each preceded by a space.

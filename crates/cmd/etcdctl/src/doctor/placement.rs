@@ -29,7 +29,8 @@ fn misplaced_leader(diagnostics: &Diagnostics) -> Option<Finding> {
         |role| voters(diagnostics).filter(move |m| m.role() == role && m.metrics().is_some());
 
     let leader = with_role("leader").next()?;
-    let preferred = with_role("follower").max_by_key(|m| (priority(m), is_oxetcd(m)))?;
+    let candidates = with_role("follower").filter(|member| !member.is_failing());
+    let preferred = candidates.max_by_key(|m| (priority(m), is_oxetcd(m)))?;
     if priority(preferred) <= priority(leader) {
         return None;
     }

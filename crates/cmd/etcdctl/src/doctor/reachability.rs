@@ -35,8 +35,12 @@ impl Member {
         }
     }
 
-    /// Returns [`Member::role`] with the duration of an outage, such as `down for 5 min`.
+    /// Returns [`Member::role`] with any stall or outage, such as `down for 5 min`.
     pub fn condition(&self) -> String {
+        if self.stall.is_some() {
+            return format!("{}, stalled", self.role());
+        }
+
         let Some(outage) = self.outage() else { return self.role().to_owned() };
 
         let bound = if outage.is_lower_bound { "over " } else { "" };

@@ -137,6 +137,9 @@ fn member_json(member: &Member) -> String {
         .raw("reachable", if member.is_direct() { "true" } else { "false" })
         .raw("learner", if member.is_learner { "true" } else { "false" });
 
+    if let Some(stall) = member.stall {
+        object = object.text("stall", stall.name());
+    }
     if let Some(outage) = member.outage() {
         object = object.number("downSeconds", outage.duration_ms / 1000);
     }

@@ -1,6 +1,6 @@
 //! Samples a cluster repeatedly, for `top` and the console.
 
-use super::diagnose::{voters, without_endpoints};
+use super::diagnose::without_endpoints;
 use super::{Diagnostics, Liveness, Member, gather};
 use crate::globals::Ctl;
 use crate::text::shell_quoted;
@@ -28,7 +28,7 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// Queries all members. Unlike the doctor, this reads no database and adds no raft entry.
+    /// Queries all members. Unlike the doctor, this reads no database.
     pub async fn sample(&mut self, ctl: &Ctl) -> Diagnostics {
         let mut members = Vec::new();
         if let Some(listed) = &self.listed {
@@ -56,14 +56,7 @@ impl Sampler {
         self.drop_dead_aliases(ctl.client.endpoints(), &mut members);
         self.time_outages(&mut members);
 
-        // The rules take a list of alarms as proof of a quorum. A known leader alone is none,
-        // because members remember it for an election timeout.
-        let mut diagnostics = Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) };
-        let down = voters(&diagnostics).filter(|member| member.role() == "down").count();
-        if diagnostics.leader().is_some() && 2 * down < diagnostics.voter_count() {
-            diagnostics.alarms = Some(Vec::from_iter(diagnostics.active_alarms()));
-        }
-        diagnostics
+        Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) }
     }
 
     /// Returns whether a given endpoint or a fallback is among the `members` that have responded.

@@ -7,7 +7,7 @@ use crate::globals::Ctl;
 use std::collections::BTreeSet;
 
 impl Diagnostics {
-    /// Returns the diagnostics of `members`, without alarms and hashes.
+    /// Returns the diagnostics of `members`, without hashes.
     pub(super) fn new(ctl: &Ctl, members: Vec<Member>) -> Diagnostics {
         Diagnostics {
             is_listed: members.iter().any(|member| member.is_listed),
@@ -33,6 +33,11 @@ impl Diagnostics {
         claims.filter(|(leader, _)| *leader != 0).max_by_key(|(_, term)| *term)
     }
 
+    /// Returns the listed members, or all endpoints if there is no list.
+    pub(super) fn current(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.is_listed || !self.is_listed)
+    }
+
     pub fn voter_count(&self) -> usize {
         voters(self).count()
     }
@@ -43,17 +48,14 @@ impl Diagnostics {
             Ok(state) => state.leader != 0,
             Err(_) => member.is_running() && self.leader().is_some(),
         };
-        voters(self).filter(is_healthy).count()
+        voters(self).filter(is_healthy).filter(|member| !member.is_failing()).count()
     }
 
     /// Returns the type and the member ID of each active alarm.
     pub fn active_alarms(&self) -> BTreeSet<(String, u64)> {
-        if let Some(alarms) = &self.alarms {
-            return alarms.iter().cloned().collect();
-        }
-
         // Status lists all alarms as errors. A member that is behind may list one that is cleared.
-        let newest = states(self).map(|(_, state)| state).max_by_key(|state| state.applied);
+        let current = self.current().filter_map(|member| member.state.as_ref().ok());
+        let newest = current.max_by_key(|state| state.applied);
         let errors = newest.into_iter().flat_map(|state| &state.errors);
         errors.filter_map(|error| parse_alarm(error)).collect()
     }
@@ -73,6 +75,9 @@ impl Diagnostics {
 /// Parses an entry of the Status errors into the alarm type and the ID of the member that raised
 /// it.
 fn parse_alarm(error: &str) -> Option<(String, u64)> {
-    let (id, alarm) = error.strip_prefix("memberID:")?.split_once("alarm:")?;
+    let (raiser, alarm) = error.split_once("alarm:")?;
+
+    // Protobuf's text format omits an ID of 0.
+    let id = if raiser.is_empty() { "0" } else { raiser.strip_prefix("memberID:")? };
     Some((alarm.trim().to_owned(), id.trim().parse().ok()?))
 }

@@ -163,7 +163,8 @@ fn summary(sample: &Sample) -> Vec<Span<'static>> {
 
     let count = diagnostics.members.len();
     let up = diagnostics.members.iter().filter(|member| member.is_running()).count();
-    let style = if up == count { GOOD } else { CRITICAL };
+    let is_any_failing = diagnostics.members.iter().any(Member::is_failing);
+    let style = if up == count && !is_any_failing { GOOD } else { CRITICAL };
     let mut spans = vec![Span::styled(format!("{up} of {count} up;"), style)];
 
     spans.push(match diagnostics.leader() {
@@ -212,6 +213,7 @@ fn member_row(member: &Member, interval: Option<Interval<'_>>) -> Vec<Cell> {
     let p99 = |name| Cell::number(interval.as_ref().and_then(|i| i.p99(name)), latency);
 
     let role_style = match member.role() {
+        _ if member.is_failing() => CRITICAL,
         "leader" => GOOD,
         "down" | "unreachable" | "no leader" => CRITICAL,
         _ => Style::new(),
@@ -358,12 +360,18 @@ mod tests {
             name: "m1".into(),
             is_listed: true,
             state: Ok(state),
+            probe: Some(Ok(())),
             scrape: Ok(Scrape { metrics, ..Scrape::default() }),
             ..Member::default()
         };
         let diagnostics =
             Diagnostics { members: vec![member], is_listed: true, ..Diagnostics::default() };
         Sample { at, diagnostics, leases: Some(4) }
+    }
+
+    fn raise_nospace(sample: &mut Sample) {
+        let state = sample.diagnostics.members[0].state.as_mut().unwrap();
+        state.errors.push("memberID:1 alarm:NOSPACE".into());
     }
 
     fn member_line(now: &Sample, before: Option<&Sample>) -> String {
@@ -393,7 +401,7 @@ mod tests {
     #[test]
     fn healthy_state_is_green_and_an_alarm_is_red() {
         let mut now = sample(Instant::now(), 0, 0, 0);
-        now.diagnostics.alarms = Some(vec![("NOSPACE".into(), 1)]);
+        raise_nospace(&mut now);
 
         let (lines, _) = Page::new(&now, None, &[]).lines(&View::default(), 80);
         let color_of = |word: &str| {
@@ -410,7 +418,7 @@ mod tests {
     fn alarm_comes_first_and_everything_fits_80_columns() {
         let mut now = sample(Instant::now(), 0, 0, 0);
         now.diagnostics.members[0].name = "long".repeat(30);
-        now.diagnostics.alarms = Some(vec![("NOSPACE".into(), 1)]);
+        raise_nospace(&mut now);
 
         let page = Page::new(&now, None, &[]);
         let text = page.to_text(80);

@@ -44,7 +44,7 @@ pub struct Monitor {
     has_seen_other_server: bool,
 }
 
-/// Samples all members. Unlike the full check, this reads no database and adds no raft entry.
+/// Samples all members. Unlike the full check, this reads no database.
 pub async fn overview(console: &Console) -> Value {
     let mut monitor = console.monitor.lock().await;
     if let Some(sample) = &monitor.last
@@ -56,7 +56,7 @@ pub async fn overview(console: &Console) -> Value {
     let given = console.client.endpoints();
     let probes =
         join_all(given.iter().map(|endpoint| serves_linearizable_reads(console, endpoint)));
-    let (diagnostics, ranks) = tokio::join!(monitor.sampler.sample(&console.ctl), probes);
+    let (diagnostics, mut ranks) = tokio::join!(monitor.sampler.sample(&console.ctl), probes);
     let now = Instant::now();
 
     if !monitor.is_given_a_member {
@@ -65,6 +65,14 @@ pub async fn overview(console: &Console) -> Value {
     let is_other_server = |member: &Member| !member.is_listed && member.state.is_ok();
     monitor.has_seen_other_server |=
         diagnostics.is_listed && diagnostics.members.iter().any(is_other_server);
+
+    // A stalled member still returns its status.
+    for (endpoint, rank) in given.iter().zip(&mut ranks) {
+        let mut failing = diagnostics.members.iter().filter(|member| member.is_failing());
+        if failing.any(|member| Address::parse(&member.endpoint) == Address::parse(endpoint)) {
+            *rank = rank.and(Some(false));
+        }
+    }
 
     let may_fail_over = monitor.is_given_a_member && !monitor.has_seen_other_server;
     let fallbacks = if may_fail_over { &diagnostics.members[..] } else { &[] };
@@ -136,7 +144,8 @@ fn select_endpoints(console: &Console, ranks: &[Option<bool>], fallbacks: &[Memb
     let best_given = ranks.iter().copied().max().flatten();
 
     for member in fallbacks.iter().filter(|member| member.is_listed && member.is_direct()) {
-        let rank = Some(matches!(member.role(), "leader" | "follower" | "replica"));
+        let has_leader = matches!(member.role(), "leader" | "follower" | "replica");
+        let rank = Some(has_leader && !member.is_failing());
 
         // All connections of a client use the transport of its first endpoint.
         let context = &console.ctl.context;
@@ -174,6 +183,7 @@ fn describe(member: &Member, committed: u64) -> Value {
         "endpoint": member.endpoint,
         "role": member.role(),
         "condition": member.condition(),
+        "isStalled": member.stall.is_some(),
         "downMs": member.outage().map(|outage| outage.duration_ms),
         "isRelayed": member.direct_error.is_some(),
         "server": member.server(),

@@ -1,0 +1,122 @@
+//! Finds the members that respond, but make no progress.
+//!
+//! oxetcd members export their own stalls and those that the last leader has announced. In a
+//! cluster of Go etcd, the only evidence is a linearizable read that fails.
+
+use super::Severity::{Critical, Warning};
+use super::diagnose::{voters, withholds_vote};
+use super::{Diagnostics, Finding, Member, trust};
+use member::Stall;
+
+/// Age of a pending sync, in seconds, from which it is reported although nothing has stalled yet.
+/// It exceeds the default request timeout.
+const PENDING_SYNC_MAX_S: f64 = 10.0;
+
+const DISK_REMEDY: &str = "check its disk or volume, and the kernel log; a restart does not help";
+
+impl Member {
+    /// Returns whether the member's status suggests that it serves linearizable reads.
+    pub(super) fn claims_to_serve(&self) -> bool {
+        matches!(self.role(), "leader" | "follower" | "replica")
+    }
+
+    /// Returns whether a linearizable read has succeeded at this member, which proves a quorum.
+    pub(super) fn has_served_read(&self) -> bool {
+        matches!(self.probe, Some(Ok(())))
+    }
+
+    /// Returns whether the member is stalled, or has failed a linearizable read.
+    pub fn is_failing(&self) -> bool {
+        self.stall.is_some() || matches!(self.probe, Some(Err(_)))
+    }
+}
+
+/// Sets the stall of each running member. The leader also counts a dead member as stalled.
+pub(super) fn set_stalls(members: &mut [Member]) {
+    let stalls = Vec::from_iter(members.iter().map(|member| stall_of(members, member)));
+    for (member, stall) in members.iter_mut().zip(stalls) {
+        let is_alive = member.is_running() || member.scrape.is_ok();
+        member.stall = if is_alive { stall } else { None };
+    }
+}
+
+fn stall_of(members: &[Member], subject: &Member) -> Option<Stall> {
+    // A member that is cut off keeps the findings of an earlier leader.
+    let listed = || members.iter().filter(|member| member.is_listed);
+    let is_serving = listed().any(Member::has_served_read);
+    let informed = listed().filter(|member| member.has_served_read() || !is_serving);
+
+    let mut observers = std::iter::once(subject).chain(informed);
+    observers.find_map(|observer| observer.metrics()?.stall_of(subject.id))
+}
+
+/// Reports the stalled members, and the syncs that will stall one.
+pub(super) fn check_stalls(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    for member in diagnostics.current() {
+        let pending_s = member.metric("oxetcd_disk_pending_sync_seconds").unwrap_or(0.0);
+        let pending = format!("a disk sync has been pending for {pending_s:.0} s");
+
+        let is_explained = member.stall == Some(Stall::Replication)
+            && (trust::is_affected(diagnostics, member) || withholds_vote(member));
+
+        if let Some(stall) = member.stall
+            && !is_explained
+        {
+            let (mut problem, remedy) = describe(stall, &describe_leader(diagnostics));
+            if pending_s >= 1.0 {
+                problem += &format!("; {pending}");
+            }
+            findings.push(member.finding(Critical, "stall", problem, remedy));
+        } else if pending_s >= PENDING_SYNC_MAX_S {
+            findings.push(member.finding(Warning, "stall", pending, DISK_REMEDY));
+        }
+    }
+}
+
+/// Returns the problem and the remedy of a stall.
+fn describe(stall: Stall, leader: &str) -> (String, &'static str) {
+    match stall {
+        Stall::Wal => ("WAL syncs are stalled".into(), DISK_REMEDY),
+        Stall::Backend => ("backend flushes are stalled".into(), DISK_REMEDY),
+        Stall::Apply => ("apply is stalled".into(), "check its disk and its slow requests"),
+        Stall::Replication => (
+            format!("replication from {leader} is stalled"),
+            "check that large packets pass from the leader (MTU), above all if several members are \
+             affected; otherwise check the member's disk and its log",
+        ),
+        Stall::Proposals => (
+            format!("proposals to {leader} are lost"),
+            "check that large packets pass from this member to the leader (MTU)",
+        ),
+        Stall::Quorum => ("commits are stalled".into(), "check the other voters"),
+    }
+}
+
+/// Names the member at the other end of a stalled link.
+fn describe_leader(diagnostics: &Diagnostics) -> String {
+    if let Some((id, _)) = diagnostics.leader() {
+        return format!("the leader ({})", diagnostics.name_of(id));
+    }
+
+    // A leader has no link to itself that could stall.
+    let candidates = voters(diagnostics)
+        .filter(|member| !matches!(member.stall, Some(Stall::Replication | Stall::Proposals)));
+    let names = Vec::from_iter(candidates.map(Member::display_name));
+    if names.is_empty() {
+        return "the former leader".to_owned();
+    }
+    format!("the former leader ({})", names.join(" or "))
+}
+
+/// Reports each linearizable read that has failed.
+pub(super) fn check_probes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    for member in diagnostics.current() {
+        let Some(Err(error)) = &member.probe else { continue };
+
+        let problem = format!("a linearizable read failed ({error})");
+        let remedy = "unless another finding explains it, check the disks, the load and the peer \
+                      links of this member and the leader; a slow cluster may need a longer \
+                      --command-timeout";
+        findings.push(member.finding(Critical, "probe", problem, remedy));
+    }
+}
