@@ -4,6 +4,8 @@
 //! old member is down:     remove it ─► add a learner ─► promote the learner
 //! old member is running:  add a learner ─► promote the learner ─► remove the old member
 //! ```
+//! A stalled member counts as down, because it adds no fault tolerance.
+//!
 //! Each step follows from the current member list, so running the command again resumes it.
 
 use crate::globals::Ctl;
@@ -215,8 +217,8 @@ impl Replacement<'_> {
                 return Ok(false);
             }
 
-            let is_running_voter = !old.is_learner && self.is_up(old).await;
-            if !is_running_voter {
+            let is_healthy_voter = !old.is_learner && self.is_healthy(old).await;
+            if !is_healthy_voter {
                 self.remove(old).await?;
                 return Ok(false);
             }
@@ -231,8 +233,11 @@ impl Replacement<'_> {
             self.promote(new, &members).await?;
             return Ok(false);
         }
-        if !self.is_up(new).await {
-            return Err(Blocked::Wait(format!("member {:x} is not running", new.id)));
+        if !self.is_healthy(new).await {
+            return Err(Blocked::Wait(format!(
+                "member {:x} is not running, or is stalled",
+                new.id
+            )));
         }
 
         // Only now can an old member that is a running voter be removed.
@@ -304,7 +309,7 @@ impl Replacement<'_> {
     async fn promote(&mut self, new: &pb::Member, members: &[pb::Member]) -> Result<(), Blocked> {
         if new.client_ur_ls.is_empty() {
             self.print_settings(new, members)?;
-        } else if self.is_up(new).await {
+        } else if self.is_healthy(new).await {
             self.refuse_replica(new).await?;
 
             // The server checks only the learner's log, which can be current although it is down.
@@ -382,11 +387,8 @@ impl Replacement<'_> {
 
         let id = format!("{:x}", member.id);
         for endpoint in self.client.endpoints() {
-            let tls = web::tls_for_endpoint(&self.ctl.context.config, endpoint);
-            let page = tokio::time::timeout(PROBE_TIMEOUT, web::fetch(endpoint, tls, "/metrics"));
-            let Ok(Ok(page)) = page.await else { continue };
+            let Some(metrics) = self.metrics(endpoint).await else { continue };
 
-            let metrics = Metrics::parse(&page.body);
             let peers = metrics.by_label("etcd_network_active_peers", "Remote");
             let mut running = peers.chain(metrics.by_label("etcd_server_id", "server_id"));
             if running.any(|(label, value)| label == id && value > 0.0) {
@@ -396,6 +398,31 @@ impl Replacement<'_> {
 
         false
     }
+
+    /// Returns whether `member` is running, and is not known to be stalled.
+    async fn is_healthy(&self, member: &pb::Member) -> bool {
+        // Under a Go etcd leader, only the member itself knows.
+        let config = &self.ctl.context.config;
+        let own_urls = member.client_ur_ls.iter().filter(|url| !config.is_downgrade(url));
+        let urls = self.client.endpoints().iter().chain(own_urls);
+        let pages = futures_util::future::join_all(urls.map(|url| self.metrics(url))).await;
+
+        let is_stalled = pages.iter().flatten().any(|page| shows_stall(page, member.id));
+        !is_stalled && self.is_up(member).await
+    }
+
+    async fn metrics(&self, endpoint: &str) -> Option<Metrics> {
+        let tls = web::tls_for_endpoint(&self.ctl.context.config, endpoint);
+        let page = tokio::time::timeout(PROBE_TIMEOUT, web::fetch(endpoint, tls, "/metrics"));
+        let Ok(Ok(page)) = page.await else { return None };
+
+        Some(Metrics::parse(&page.body))
+    }
+}
+
+/// Returns whether member `id` is stalled. The report of a member without a leader may be outdated.
+fn shows_stall(metrics: &Metrics, id: u64) -> bool {
+    metrics.sum("etcd_server_has_leader") == Some(1.0) && metrics.stall_of(id).is_some()
 }
 
 #[cfg(test)]
@@ -424,5 +451,14 @@ mod tests {
         assert!(find(&["x", "y", "z"], "w", "4").unwrap_err().starts_with("no member"));
         assert!(find(&["x", "y", "z"], "z", "1").unwrap_err().starts_with("--peer-urls belong"));
         assert!(find(&["x", "z", "z"], "z", "4").unwrap_err().starts_with("several"));
+    }
+
+    #[test]
+    fn stall_counts_only_if_a_member_with_a_leader_reports_it() {
+        let stall = r#"oxetcd_member_stalled{cause="wal",member_id="1f"} 1"#;
+        for (has_leader, id, expected) in [(1, 0x1f, true), (1, 0x1, false), (0, 0x1f, false)] {
+            let page = Metrics::parse(&format!("{stall}\netcd_server_has_leader {has_leader}"));
+            assert_eq!(shows_stall(&page, id), expected);
+        }
     }
 }
