@@ -132,6 +132,9 @@ fn only_root_can_inspect_and_it_needs_no_quorum() {
     let (status, body) = http::get(&peer_address, "/oxetcd/v1/inspection");
     assert!(status.contains("409") && body.contains("permission denied"), "{status} {body}");
 
+    let report = anonymous.wait_for_finding("CRITICAL auth");
+    assert!(report.contains("--user") && !report.contains("reachable"), "{report}");
+
     cluster.kill(1);
     let impatient = anonymous.with("--dial-timeout=1s --command-timeout=3s");
     impatient.with("--user=root:secret").wait_for_finding("m2 is down for");

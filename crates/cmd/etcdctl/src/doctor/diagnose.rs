@@ -360,6 +360,10 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
             leaderless.join(", ")
         );
         Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))
+    } else if has_no_status && let Some(member) = diagnostics.current().find(|m| m.needs_login) {
+        let (cause, remedy) = member.failure().unwrap_or_default();
+        let problem = format!("the cluster responds, but could not be checked: {cause}");
+        Some(cluster_finding(Critical, "auth", problem, remedy))
     } else if has_no_status {
         let remedy = "fix the endpoint errors below, or pass other --endpoints";
         Some(cluster_finding(Critical, "unreachable", "no endpoint is reachable", remedy))

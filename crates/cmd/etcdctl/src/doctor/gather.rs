@@ -446,7 +446,16 @@ async fn without_status(
 
     let explained = tokio::time::timeout(timeout, hints::explain(context, &member.endpoint)).await;
     let reason = explained.unwrap_or_else(|_| "request timed out; check the etcd process".into());
-    Member { state: Err(reason), is_hung, ..member }
+    let needs_login = failures.iter().any(|failure| is_auth_failure(&failure.cause));
+    Member { state: Err(reason), is_hung, needs_login, ..member }
+}
+
+fn is_auth_failure(cause: &Cause) -> bool {
+    use api::Error as E;
+
+    let Cause::Rejected { message, .. } = cause else { return false };
+    let errors = [E::UserEmpty, E::AuthFailed, E::InvalidAuthToken, E::PermissionDenied];
+    errors.iter().any(|error| error.message() == message)
 }
 
 /// Adds a Status response to `member`. Records an error if a different member responded, as happens

@@ -63,6 +63,8 @@ pub struct Member {
     pub liveness: Liveness,
     /// Whether the process has accepted a request for its status, and has not responded.
     pub is_hung: bool,
+    /// Whether the member has refused its status, because it needs other credentials.
+    pub needs_login: bool,
     /// The stage in which the running member makes no progress, according to itself or the leader.
     pub stall: Option<member::Stall>,
     /// The outcome of a linearizable read. `None` if this host cannot reach the member, or if it
@@ -86,6 +88,7 @@ impl Member {
     /// status, returns `running` or `down` if its peers know, and otherwise `unreachable`.
     pub fn role(&self) -> &'static str {
         match &self.state {
+            Err(_) if self.needs_login => "running",
             Err(_) => match self.liveness {
                 Liveness::Connected => "running",
                 Liveness::Disconnected(_) => "down",
@@ -170,6 +173,7 @@ impl Default for Member {
             direct_error: None,
             liveness: Liveness::Unknown,
             is_hung: false,
+            needs_login: false,
             stall: None,
             probe: None,
             inspection: None,

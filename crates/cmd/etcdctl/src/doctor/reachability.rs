@@ -129,6 +129,7 @@ fn is_host_outside(members: &[Member]) -> bool {
 pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let has_finding = |check| findings.iter().any(|finding| finding.check == check);
     let covers_voters = has_finding("quorum") || has_finding("reach");
+    let covers_logins = has_finding("auth");
 
     let mut hidden = Vec::new();
     for member in &diagnostics.members {
@@ -142,6 +143,7 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         } else if let Some(finding) = without_usable_data(diagnostics, member) {
             findings.push(finding);
         } else if is_voter && covers_voters
+            || member.needs_login && covers_logins
             || is_leaderless_by_metrics(member)
             || trust::is_affected(diagnostics, member)
         {

@@ -88,7 +88,7 @@ async fn run_once(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     print(page.to_text(screen::text_width()))?;
 
     if !is_reachable(&sample) {
-        return Err(Exit::error("no endpoint is reachable"));
+        return Err(Exit::error("no member has returned its status"));
     }
     Ok(())
 }
