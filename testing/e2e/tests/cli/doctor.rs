@@ -112,6 +112,7 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
             let exposed_among = |running| &exposed[..if is_exposed { running } else { 0 }];
 
             let report = assert_findings(dir.path(), &flags, exposed_among(3));
+            assert_eq!(report["availability"], "Clients can read and write.");
             let members = report["members"].as_array().expect("expected a JSON array");
             assert_eq!(members.len(), 3);
             for member in members {
@@ -377,12 +378,16 @@ fn top_prints_one_plain_frame_without_terminal() {
         ));
         let shown = wait_until("two responding members", || {
             let output = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
-            let head = output.out.lines().next().unwrap_or_default().to_owned();
+            let head = output.out.lines().nth(1).unwrap_or_default().to_owned();
             let matches = head.starts_with(&format!("2 of 3 up; leader: {leader}, term "))
                 && head.ends_with("leases: 0");
             matches.then_some(output)
         });
         assert_eq!((shown.code, shown.err.as_str()), (Some(0), ""), "{shown:?}");
+        assert!(
+            shown.out.starts_with("Clients can read and write, but not through m"),
+            "{shown:?}"
+        );
         assert!(
             !shown.out.contains('\x1b'),
             "the output should have no escape sequences: {shown:?}"

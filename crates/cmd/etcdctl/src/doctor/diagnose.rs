@@ -1551,4 +1551,33 @@ mod tests {
         diagnostics.members[1].probe = Some(Err("context deadline exceeded".into()));
         assert_eq!(finding_keys(&diagnostics), one(Critical, "probe", "m2"));
     }
+
+    #[test]
+    fn first_sentence_says_whether_clients_can_read_and_write() {
+        type InjectFault = fn(&mut Diagnostics);
+        let table: [(&str, InjectFault); 8] = [
+            ("can read and write.", |_| {}),
+            ("but not through m2.", |d| export(d, 0, &stalled(2, "wal"))),
+            ("can read, but cannot write", |d| {
+                let stalls = [2, 3].map(|id| stalled(id, "wal")).concat();
+                export(d, 0, &(stalls + "oxetcd_server_stalled{cause=\"quorum\"} 1"));
+            }),
+            ("the database is full", |d| raise(d, "memberID:1 alarm:NOSPACE")),
+            ("corrupted data", |d| raise(d, "alarm:CORRUPT")),
+            ("cannot read or write.", |d| lose_leader(&mut d.members)),
+            ("from this host", |d| d.members.fill(Member { is_listed: true, ..Member::default() })),
+            ("unknown", |d| {
+                d.is_listed = false;
+                d.members = vec![Member { needs_login: true, ..Member::default() }];
+            }),
+        ];
+
+        for (expected, fault) in table {
+            let mut diagnostics = cluster(3);
+            fault(&mut diagnostics);
+
+            let text = super::super::report::render(&diagnostics, &diagnose(&diagnostics), false);
+            assert!(text.lines().next().unwrap().contains(expected), "{expected}: {text}");
+        }
+    }
 }

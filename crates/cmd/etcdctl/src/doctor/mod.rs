@@ -12,6 +12,7 @@
 //! A member that this host cannot reach, as behind a port-forward, is inspected through one that it
 //! can. `top` and the console use the same data and rules through a [`Sampler`].
 
+mod availability;
 mod backup;
 mod diagnose;
 mod gather;
@@ -25,6 +26,7 @@ mod tenancy;
 pub mod timeline;
 mod trust;
 
+pub use availability::availability;
 pub use backup::BackupState;
 pub use diagnose::{diagnose, is_oxetcd};
 pub use gather::{examine, members};

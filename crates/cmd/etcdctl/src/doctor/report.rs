@@ -1,6 +1,6 @@
 //! Formats the `check doctor` report as text or JSON.
 
-use super::{Diagnostics, Finding, Member, Severity, timeline};
+use super::{Diagnostics, Finding, Member, Severity, availability, timeline};
 use crate::output::Object;
 use crate::text::{self, masked};
 use std::time::Duration;
@@ -52,7 +52,8 @@ impl Finding {
 fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
     let findings = &once_each(findings);
 
-    let mut out = String::new();
+    let (sentence, _) = availability(diagnostics, findings);
+    let mut out = masked(&sentence) + "\n\n";
     for finding in findings {
         let severity = finding.severity.name().to_uppercase();
         let remedy = masked(&finding.remedy);
@@ -107,8 +108,10 @@ fn summary(member: &Member) -> String {
 fn json(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(","));
     let events = timeline::merge(&diagnostics.members);
+    let (sentence, _) = availability(diagnostics, findings);
 
     Object::default()
+        .text("availability", &sentence)
         .raw("members", &list(diagnostics.members.iter().map(member_json).collect()))
         .raw("findings", &list(findings.iter().map(finding_json).collect()))
         .raw("timeline", &list(events.iter().map(|entry| entry.to_json().to_string()).collect()))

@@ -31,8 +31,10 @@ pub struct View {
 /// The contents of one refresh.
 #[derive(Debug, Default)]
 pub struct Page {
+    /// Says whether clients can read and write.
+    availability: Span<'static>,
     summary: Vec<Span<'static>>,
-    /// The critical findings and the warnings.
+    /// The critical findings, the warnings, and the note that metrics could not be checked.
     problems: Vec<Finding>,
     /// The tables that have rows. The first lists the members.
     pub tables: Vec<Table>,
@@ -45,9 +47,16 @@ impl Page {
         let members = &now.diagnostics.members;
 
         let mut problems = doctor::once_each(&doctor::diagnose(&now.diagnostics));
-        problems.retain(|finding| finding.severity != Severity::Note);
+        problems.retain(|finding| finding.severity != Severity::Note || finding.check == "metrics");
 
-        // Several problems may not fit on the screen, so the first line names them all.
+        let (sentence, severity) = doctor::availability(&now.diagnostics, &problems);
+        let availability = match severity {
+            Some(Severity::Critical) => Span::styled(sentence, CRITICAL),
+            Some(_) => Span::styled(sentence, WARNING),
+            None => Span::styled(sentence, GOOD),
+        };
+
+        // Several problems may not fit on the screen, so the summary names them all.
         let mut summary = summary(now);
         if problems.len() > 1 {
             let checks = Vec::from_iter(problems.iter().map(|finding| finding.check));
@@ -71,12 +80,13 @@ impl Page {
         };
         tables.retain(|table| !table.rows.is_empty());
 
-        Page { summary, problems, tables, footnote }
+        Page { availability, summary, problems, tables, footnote }
     }
 
     /// Renders the page within `width` columns. Also returns the first line of the selected table.
     pub fn lines(&self, view: &View, width: usize) -> (Vec<Line<'static>>, usize) {
-        let mut lines = wrap(&self.summary, width);
+        let mut lines = wrap(std::slice::from_ref(&self.availability), width);
+        lines.extend(wrap(&self.summary, width));
 
         for finding in &self.problems {
             let style = if finding.severity == Severity::Critical { CRITICAL } else { WARNING };

@@ -118,7 +118,11 @@ fn summarize(console: &Console, diagnostics: &Diagnostics, load: Option<Value>) 
         BackupState::Restorable { age_s, .. } => json!({"state": "restorable", "age": age_s}),
     });
 
+    let (text, severity) = doctor::availability(diagnostics, &doctor::diagnose(diagnostics));
+    let tone = severity.map_or("good", doctor::Severity::name);
+
     json!({
+        "availability": {"text": text, "tone": tone},
         "writable": console.is_writable,
         "isStale": console.is_leaderless.load(Ordering::Relaxed),
         "id": states(members).next().map(|state| format!("{:x}", state.cluster)),

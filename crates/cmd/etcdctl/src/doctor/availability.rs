@@ -1,0 +1,76 @@
+//! The first sentence of each report, which says whether clients can read and write.
+//!
+//! Reads are tested. Writes are inferred from alarms and stalls, because a probe must not write.
+
+use super::Severity::{self, Critical, Warning};
+use super::diagnose::{is_leaderless_by_metrics, names};
+use super::{Diagnostics, Finding, Member};
+
+/// Returns the sentence, and its severity unless all members serve their clients.
+pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String, Option<Severity>) {
+    if !diagnostics.current().any(Member::has_served_read) {
+        return (without_reads(diagnostics), Some(Critical));
+    }
+    if let Some(text) = obstacle(diagnostics, findings) {
+        return (text.to_owned(), Some(Critical));
+    }
+
+    let failing = names(diagnostics.current().filter(|member| fails_writes(member)));
+    let writers = || diagnostics.current().filter(|m| m.has_served_read() && !fails_writes(m));
+
+    if writers().next().is_none() {
+        (format!("Clients can read, but cannot write through {failing}."), Some(Critical))
+    } else if writers().all(|member| member.scrape.is_err()) {
+        ("Clients can read; without /metrics, writes were not checked.".into(), Some(Warning))
+    } else if failing.is_empty() {
+        ("Clients can read and write.".into(), None)
+    } else {
+        (format!("Clients can read and write, but not through {failing}."), Some(Warning))
+    }
+}
+
+fn fails_requests(member: &Member) -> bool {
+    member.is_failing() || member.role() == "no leader" || is_leaderless_by_metrics(member)
+}
+
+fn fails_writes(member: &Member) -> bool {
+    let is_stalled = member.metric("oxetcd_server_stalled").is_some_and(|causes| causes > 0.0);
+    is_stalled || fails_requests(member) || !member.is_running()
+}
+
+/// Returns the sentence for a cluster in which no read has succeeded.
+fn without_reads(diagnostics: &Diagnostics) -> String {
+    let failing = names(diagnostics.current().filter(|member| fails_requests(member)));
+
+    if diagnostics.is_listed && diagnostics.current().all(fails_requests) {
+        "Clients cannot read or write.".into()
+    } else if !failing.is_empty() {
+        // The others may be serving beyond a partition.
+        format!("Clients cannot read or write through {failing}; no member is known to work.")
+    } else if diagnostics.current().any(|member| member.is_running() || member.needs_login) {
+        "It is unknown whether clients can read and write.".into()
+    } else {
+        "Clients cannot read or write from this host.".into()
+    }
+}
+
+/// Returns the sentence for a fault that affects clients although reads succeed.
+fn obstacle(diagnostics: &Diagnostics, findings: &[Finding]) -> Option<&'static str> {
+    let alarms = diagnostics.alarm_types();
+    let is_critical =
+        |check: &str| findings.iter().any(|f| f.check == check && f.severity == Critical);
+
+    if is_critical("split-brain") || is_critical("cluster") || is_critical("duplicate-id") {
+        Some("Clients read and write different data, depending on the endpoint.")
+    } else if alarms.contains("CORRUPT") {
+        Some("Clients cannot write, and may read corrupted data.")
+    } else if alarms.contains("NOSPACE") {
+        Some("Clients can read and delete, but cannot write, because the database is full.")
+    } else if is_critical("disk-full") {
+        Some("Clients can read, but writes may fail, because a disk is full.")
+    } else if is_critical("audit") {
+        Some("Reads and writes may fail, because an audit log is stalled.")
+    } else {
+        None
+    }
+}
