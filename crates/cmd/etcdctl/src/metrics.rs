@@ -3,6 +3,9 @@
 
 use std::collections::BTreeMap;
 
+/// The label of the gRPC calls that have succeeded.
+const SUCCEEDED: &str = "grpc_code=\"OK\"";
+
 /// The series of one `/metrics` response: labels and values, grouped by metric name.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Metrics {
@@ -26,12 +29,12 @@ impl Metrics {
 
     /// Returns the sum of all series of a metric, or `None` if the metric is absent.
     pub fn sum(&self, name: &str) -> Option<f64> {
-        self.sum_where(name, "")
+        self.sum_where(name, |_| true)
     }
 
-    /// Returns the sum of the series whose label string contains `labels`.
-    pub fn sum_where(&self, name: &str, labels: &str) -> Option<f64> {
-        let all = self.series.get(name)?.iter().filter(|(own, _)| own.contains(labels));
+    /// Returns the sum of the series whose label string `is_selected`.
+    fn sum_where(&self, name: &str, is_selected: impl Fn(&str) -> bool) -> Option<f64> {
+        let all = self.series.get(name)?.iter().filter(|(labels, _)| is_selected(labels));
         Some(all.map(|(_, value)| value).sum())
     }
 
@@ -84,11 +87,22 @@ pub struct Interval<'a> {
 }
 
 impl Interval<'_> {
-    /// Returns the calls per second of a gRPC method, or of all methods for `None`.
+    /// Returns the successful calls per second of a gRPC method, or of all methods for `None`.
     pub fn rate(&self, method: Option<&str>) -> Option<f64> {
-        let labels = method.map(|method| format!("grpc_method=\"{method}\"")).unwrap_or_default();
-        let sum =
-            |page: &Metrics| page.sum_where("grpc_server_handled_total", &labels).unwrap_or(0.0);
+        let method = method.map(|method| format!("grpc_method=\"{method}\"")).unwrap_or_default();
+        self.call_rate(|labels| labels.contains(&method) && labels.contains(SUCCEEDED))
+    }
+
+    /// Returns the failed key-value calls per second. It leaves out the other services, because
+    /// their streams normally end with an error.
+    pub fn failure_rate(&self) -> Option<f64> {
+        self.call_rate(|labels| labels.contains("etcdserverpb.KV") && !labels.contains(SUCCEEDED))
+    }
+
+    fn call_rate(&self, is_selected: impl Fn(&str) -> bool + Copy) -> Option<f64> {
+        let sum = |page: &Metrics| {
+            page.sum_where("grpc_server_handled_total", is_selected).unwrap_or(0.0)
+        };
 
         // Clamp to zero, because counters reset when a member restarts.
         let calls = (sum(self.now) - sum(self.before?)).max(0.0);
@@ -155,7 +169,8 @@ mod tests {
         let metrics = Metrics::parse(PAGE);
 
         assert_eq!(metrics.sum("b"), Some(2e9));
-        assert_eq!((metrics.sum("c"), metrics.sum_where("c", "k=\"2\"")), (Some(3.0), Some(2.0)));
+        assert_eq!(metrics.sum("c"), Some(3.0));
+        assert_eq!(metrics.sum_where("c", |labels| labels == "k=\"2\""), Some(2.0));
         assert_eq!(metrics.label("c", "k").as_deref(), Some("1"));
         assert_eq!(metrics.sum("d"), None);
 
@@ -170,5 +185,20 @@ mod tests {
             Metrics::parse("x\n\u{0} y\n{} 1\nq_bucket{le=\"NaN\"} 1").histogram("q").count(),
             0.0
         );
+    }
+
+    #[test]
+    fn failed_calls_are_not_throughput() {
+        let series = |code: &str, count: u32| {
+            let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV""#;
+            format!("grpc_server_handled_total{{grpc_code=\"{code}\",{put}}} {count}\n")
+        };
+        let now = Metrics::parse(&[series("OK", 2), series("Unavailable", 8)].concat());
+        let before = Metrics::default();
+        let elapsed = std::time::Duration::from_secs(2);
+
+        let interval = super::Interval { now: &now, before: Some(&before), elapsed };
+        assert_eq!(interval.rate(Some("Put")), Some(1.0));
+        assert_eq!(interval.failure_rate(), Some(4.0));
     }
 }

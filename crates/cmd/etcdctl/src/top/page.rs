@@ -212,7 +212,7 @@ fn member_table(now: &Sample, before: Option<&Sample>) -> Table {
     let rows = members.map(|member| member_row(member, member.since(earlier, elapsed)));
 
     let header = "MEMBER|ROLE|SERVER|REVISION|INDEX|FILE|IN USE|QUOTA|WATCHERS|REQ/S|PUT/S|READ/S|\
-                  FSYNC|PEERS";
+                  FAIL/S|FSYNC|PEERS";
     let optional = &["INDEX", "PEERS", "READ/S", "FILE", "WATCHERS", "PUT/S", "IN USE", "SERVER"];
     Table { optional, ..Table::new(header, rows) }
 }
@@ -236,6 +236,9 @@ fn member_row(member: &Member, interval: Option<Interval<'_>>) -> Vec<Cell> {
     };
     let percent = quota.map(|quota| quota.percent() as f64);
 
+    let failures = interval.as_ref().and_then(Interval::failure_rate);
+    let failure_style = if failures > Some(0.0) { CRITICAL } else { Style::new() };
+
     vec![
         Cell::text(member.display_name()),
         Cell::text(member.condition()).styled(role_style),
@@ -249,6 +252,7 @@ fn member_row(member: &Member, interval: Option<Interval<'_>>) -> Vec<Cell> {
         rate(None),
         rate(Some("Put")),
         rate(Some("Range")),
+        Cell::number(failures.map(f64::ceil), count).styled(failure_style),
         p99("etcd_disk_wal_fsync_duration_seconds"),
         p99("etcd_network_peer_round_trip_time_seconds"),
     ]
@@ -350,7 +354,7 @@ mod tests {
     fn sample(at: Instant, puts: u32, quick_syncs: u32, slow_syncs: u32) -> Sample {
         let metrics = Metrics::parse(&format!(
             "oxetcd_scrubs_total 0\n\
-             grpc_server_handled_total{{grpc_method=\"Put\"}} {puts}\n\
+             grpc_server_handled_total{{grpc_code=\"OK\",grpc_method=\"Put\"}} {puts}\n\
              etcd_debugging_mvcc_watcher_total 3\n\
              etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"0.002\"}} {quick_syncs}\n\
              etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {}\n",
@@ -393,7 +397,7 @@ mod tests {
     #[test]
     fn first_page_has_no_rates_and_counts_the_bytes_in_use_against_the_quota() {
         let line = member_line(&sample(Instant::now(), 100, 99, 1), None);
-        assert_eq!(line, "m1 leader oxetcd 0 0 120B 99B 99% 3 - - - 2ms -");
+        assert_eq!(line, "m1 leader oxetcd 0 0 120B 99B 99% 3 - - - - 2ms -");
     }
 
     #[test]
@@ -402,10 +406,10 @@ mod tests {
         let later = before.at + Duration::from_secs(2);
 
         let busy = sample(later, 300, 100, 10);
-        assert!(member_line(&busy, Some(&before)).ends_with(" 100 100 0 >8s -"));
+        assert!(member_line(&busy, Some(&before)).ends_with(" 100 100 0 0 >8s -"));
 
         let restarted = sample(later, 0, 0, 0);
-        assert!(member_line(&restarted, Some(&before)).ends_with(" 0 0 0 - -"));
+        assert!(member_line(&restarted, Some(&before)).ends_with(" 0 0 0 0 - -"));
     }
 
     #[test]

@@ -225,6 +225,7 @@ fn load(members: &[Member], last: &Sample, now: Instant) -> Value {
         "reads": rate(&["Range", "RangeStream"]),
         "writes": rate(&["Put", "DeleteRange"]),
         "txns": rate(&["Txn"]),
+        "failed": intervals.iter().filter_map(Interval::failure_rate).reduce(|a, b| a + b),
         "requestP99": p99("etcd_server_request_duration_seconds"),
         "fsyncP99": p99("etcd_disk_wal_fsync_duration_seconds"),
     })
