@@ -32,7 +32,7 @@ pub use diagnose::{diagnose, is_oxetcd};
 pub use gather::{examine, members};
 pub use reachability::Liveness;
 pub use report::once_each;
-pub use sampler::Sampler;
+pub use sampler::{LastKnown, Sampler};
 
 use crate::globals::Ctl;
 use crate::hints;

@@ -8,7 +8,15 @@ use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::Outage;
 use client::Address;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// The state of a cluster before a total outage.
+#[derive(Debug)]
+pub struct LastKnown {
+    pub age: Duration,
+    /// The ages of its events and outages count up to the present.
+    pub diagnostics: Diagnostics,
+}
 
 /// Remembers the members between samples, so that the given endpoints are needed only at first.
 #[derive(Default)]
@@ -25,6 +33,8 @@ pub struct Sampler {
     fallbacks: BTreeSet<String>,
     /// When each member that is down was first seen to be.
     down_since: BTreeMap<u64, Instant>,
+    /// The latest sample in which a member returned its status.
+    last_known: Option<(Instant, Diagnostics)>,
 }
 
 impl Sampler {
@@ -56,7 +66,32 @@ impl Sampler {
         self.drop_dead_aliases(ctl.client.endpoints(), &mut members);
         self.time_outages(&mut members);
 
-        Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) }
+        let diagnostics = Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) };
+        if diagnostics.has_status() {
+            self.last_known = Some((Instant::now(), diagnostics.clone()));
+        }
+        diagnostics
+    }
+
+    /// Returns the last known state, if no member has returned its status in the `current` sample.
+    pub fn last_known(&self, current: &Diagnostics) -> Option<LastKnown> {
+        if current.has_status() {
+            return None;
+        }
+
+        let (at, mut diagnostics) = self.last_known.clone()?;
+        let age = at.elapsed();
+        let age_ms = age.as_millis() as u64;
+
+        for member in &mut diagnostics.members {
+            for event in member.inspection.iter_mut().flat_map(|report| &mut report.timeline) {
+                event.age_ms += age_ms;
+            }
+            if let Liveness::Disconnected(Some(outage)) = &mut member.liveness {
+                outage.duration_ms += age_ms;
+            }
+        }
+        Some(LastKnown { age, diagnostics })
     }
 
     /// Returns whether a given endpoint or a fallback is among the `members` that have responded.

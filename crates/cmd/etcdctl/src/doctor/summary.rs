@@ -38,6 +38,11 @@ impl Diagnostics {
         self.members.iter().filter(|member| member.is_listed || !self.is_listed)
     }
 
+    /// Returns whether any member has returned its status.
+    pub fn has_status(&self) -> bool {
+        states(self).next().is_some()
+    }
+
     pub fn voter_count(&self) -> usize {
         voters(self).count()
     }

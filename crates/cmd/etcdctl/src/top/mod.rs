@@ -11,7 +11,7 @@ mod screen;
 mod table;
 
 use crate::concurrency::Signals;
-use crate::doctor::{Diagnostics, Sampler};
+use crate::doctor::{Diagnostics, LastKnown, Sampler};
 use crate::globals::Ctl;
 use crate::output::Format;
 use crate::{hints, usage};
@@ -42,6 +42,8 @@ const SIZES_INTERVAL: Duration = Duration::from_secs(60);
 struct Sample {
     at: Instant,
     diagnostics: Diagnostics,
+    /// Set during a total outage.
+    last_known: Option<LastKnown>,
     leases: Option<usize>,
 }
 
@@ -70,14 +72,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
 /// Prints a single page. Fails if no member is reachable.
 async fn run_once(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
-    let is_reachable =
-        |sample: &Sample| sample.diagnostics.members.iter().any(|member| member.state.is_ok());
-
     // Rates need two samples.
     let mut sampler = Sampler::default();
     let mut sample = take_sample(ctl, &mut sampler).await;
     let mut before = None;
-    if is_reachable(&sample) {
+    if sample.diagnostics.has_status() {
         tokio::time::sleep(interval.min(Duration::from_secs(2))).await;
         before = Some(sample);
         sample = take_sample(ctl, &mut sampler).await;
@@ -87,7 +86,7 @@ async fn run_once(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     let page = Page::new(&sample, before.as_ref(), &sizes);
     print(page.to_text(screen::text_width()))?;
 
-    if !is_reachable(&sample) {
+    if !sample.diagnostics.has_status() {
         return Err(Exit::error("no member has returned its status"));
     }
     Ok(())
@@ -102,7 +101,7 @@ async fn run_interactive(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     // Sampling runs beside the screen, so that keys work while a member does not respond.
     let (sender, pages) = mpsc::channel(1);
     tokio::select! {
-        outcome = screen.run(pages) => outcome.map_err(failed),
+        outcome = screen.run(pages, interval) => outcome.map_err(failed),
         () = send_pages(ctl, interval, sender) => Ok(()),
         () = signals.recv() => Ok(()),
     }
@@ -134,7 +133,8 @@ async fn take_sample(ctl: &Ctl, sampler: &mut Sampler) -> Sample {
     let at = Instant::now();
     let diagnostics = sampler.sample(ctl).await;
     let leases = count_leases(ctl, &diagnostics).await;
-    Sample { at, diagnostics, leases }
+    let last_known = sampler.last_known(&diagnostics);
+    Sample { at, diagnostics, last_known, leases }
 }
 
 async fn count_leases(ctl: &Ctl, diagnostics: &Diagnostics) -> Option<usize> {

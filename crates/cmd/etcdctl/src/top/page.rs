@@ -10,10 +10,13 @@ use api::pb::oxetcdpb::{LimitUsage, PrefixSize};
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Number of rows that a table shows unless it is selected or lists the members.
 const PREVIEW_ROWS: usize = 5;
+/// Time by which a page may outlive the refresh interval. It covers two samples that wait for a
+/// hung member, with the default timeout.
+const OVERDUE_MAX: Duration = Duration::from_secs(10);
 /// Indentation of the second and later lines of a wrapped text.
 const INDENT: &str = "  ";
 
@@ -31,6 +34,11 @@ pub struct View {
 /// The contents of one refresh.
 #[derive(Debug, Default)]
 pub struct Page {
+    sampled_at: Option<Instant>,
+    /// Whether the next page should have replaced this one.
+    is_overdue: bool,
+    /// The age of the tables, if they show the state before a total outage.
+    tables_age: Option<Duration>,
     /// Says whether clients can read and write.
     availability: Span<'static>,
     summary: Vec<Span<'static>>,
@@ -44,7 +52,8 @@ pub struct Page {
 
 impl Page {
     pub(super) fn new(now: &Sample, before: Option<&Sample>, sizes: &[PrefixSize]) -> Page {
-        let members = &now.diagnostics.members;
+        let last_known = now.last_known.as_ref();
+        let members = &last_known.map_or(&now.diagnostics, |last| &last.diagnostics).members;
 
         let mut problems = doctor::once_each(&doctor::diagnose(&now.diagnostics));
         problems.retain(|finding| finding.severity != Severity::Note || finding.check == "metrics");
@@ -80,12 +89,32 @@ impl Page {
         };
         tables.retain(|table| !table.rows.is_empty());
 
-        Page { availability, summary, problems, tables, footnote }
+        Page {
+            sampled_at: Some(now.at),
+            is_overdue: false,
+            tables_age: last_known.map(|last| last.age),
+            availability,
+            summary,
+            problems,
+            tables,
+            footnote,
+        }
+    }
+
+    /// Marks the page as old, if a refresh every `interval` should have replaced it by `now`.
+    pub fn expire(&mut self, now: Instant, interval: Duration) {
+        let age = self.sampled_at.map_or(Duration::ZERO, |at| now - at);
+        if age > interval + OVERDUE_MAX {
+            let text = format!("Waiting for the cluster; this page is {} old.", text::age(age));
+            self.availability = Span::styled(text, CRITICAL);
+            self.is_overdue = true;
+        }
     }
 
     /// Renders the page within `width` columns. Also returns the first line of the selected table.
     pub fn lines(&self, view: &View, width: usize) -> (Vec<Line<'static>>, usize) {
         let mut lines = wrap(std::slice::from_ref(&self.availability), width);
+        let mut first_old_line = self.is_overdue.then_some(lines.len());
         lines.extend(wrap(&self.summary, width));
 
         for finding in &self.problems {
@@ -96,6 +125,13 @@ impl Page {
             lines.push(Line::default());
             lines.extend(wrap(&[label, finding.headline().into()], width));
             lines.extend(wrap(&[fix, finding.remedy.clone().into()], width));
+        }
+
+        if let Some(age) = self.tables_age {
+            let text = format!("Last known state, {} ago:", text::age(age));
+            lines.push(Line::default());
+            lines.extend(wrap(&[Span::styled(text, WARNING)], width));
+            first_old_line = first_old_line.or(Some(lines.len()));
         }
 
         let mut selected_line = 0;
@@ -116,6 +152,12 @@ impl Page {
         if let Some(footnote) = &self.footnote {
             lines.push(Line::default());
             lines.extend(wrap(&[footnote.clone().into()], width));
+        }
+
+        if let Some(first) = first_old_line {
+            for span in lines[first..].iter_mut().flat_map(|line| &mut line.spans) {
+                span.style = Style::new().dim();
+            }
         }
         (lines, selected_line)
     }
@@ -167,7 +209,7 @@ fn words(text: &str, width: usize) -> Vec<String> {
 
 fn summary(sample: &Sample) -> Vec<Span<'static>> {
     let diagnostics = &sample.diagnostics;
-    if diagnostics.members.iter().all(|member| member.state.is_err()) {
+    if !diagnostics.has_status() {
         return vec![Span::styled("No member has returned its status.", CRITICAL)];
     }
 
@@ -208,8 +250,12 @@ fn backup_summary(diagnostics: &Diagnostics) -> Option<Span<'static>> {
 fn member_table(now: &Sample, before: Option<&Sample>) -> Table {
     let earlier = before.map_or(&[][..], |before| &before.diagnostics.members);
     let elapsed = before.map_or(Duration::ZERO, |before| now.at - before.at);
-    let members = now.diagnostics.members.iter();
-    let rows = members.map(|member| member_row(member, member.since(earlier, elapsed)));
+    let last_known = now.last_known.as_ref();
+    let members = &last_known.map_or(&now.diagnostics, |last| &last.diagnostics).members;
+    let rows = members.iter().map(|member| {
+        let interval = if last_known.is_some() { None } else { member.since(earlier, elapsed) };
+        member_row(member, interval)
+    });
 
     let header = "MEMBER|ROLE|SERVER|REVISION|INDEX|FILE|IN USE|QUOTA|WATCHERS|REQ/S|PUT/S|READ/S|\
                   FAIL/S|FSYNC|PEERS";
@@ -348,7 +394,6 @@ mod tests {
     use crate::doctor::{Scrape, State};
     use crate::metrics::Metrics;
     use ratatui::style::Color;
-    use std::time::Instant;
 
     /// Returns a sample of one oxetcd member whose file exceeds its quota.
     fn sample(at: Instant, puts: u32, quick_syncs: u32, slow_syncs: u32) -> Sample {
@@ -380,7 +425,7 @@ mod tests {
         };
         let diagnostics =
             Diagnostics { members: vec![member], is_listed: true, ..Diagnostics::default() };
-        Sample { at, diagnostics, leases: Some(4) }
+        Sample { at, diagnostics, last_known: None, leases: Some(4) }
     }
 
     fn raise_nospace(sample: &mut Sample) {
@@ -446,5 +491,37 @@ mod tests {
         for width in 0..10 {
             page.to_text(width);
         }
+    }
+
+    fn has_green(page: &Page) -> bool {
+        let (lines, _) = page.lines(&View::default(), 80);
+        lines.iter().flat_map(|line| &line.spans).any(|span| span.style.fg == Some(Color::Green))
+    }
+
+    #[test]
+    fn total_outage_keeps_the_last_state_and_its_age() {
+        let mut now = sample(Instant::now(), 0, 0, 0);
+        let diagnostics = std::mem::take(&mut now.diagnostics);
+        now.last_known = Some(doctor::LastKnown { age: Duration::from_secs(40), diagnostics });
+
+        let page = Page::new(&now, None, &[]);
+        let text = page.to_text(80);
+        let (live, old) = text.split_once("Last known state, 40 s ago:").unwrap();
+        assert!(live.starts_with("Clients cannot") && old.contains("m1"), "{text}");
+        assert!(!has_green(&page));
+    }
+
+    #[test]
+    fn overdue_page_is_not_shown_as_live() {
+        let now = sample(Instant::now(), 0, 0, 0);
+        let interval = Duration::from_secs(30);
+        let mut page = Page::new(&now, None, &[]);
+
+        page.expire(now.at + interval, interval);
+        assert!(has_green(&page));
+
+        page.expire(now.at + 2 * interval, interval);
+        assert!(!has_green(&page));
+        assert!(page.to_text(80).contains("this page is 60 s old"));
     }
 }

@@ -11,6 +11,7 @@ use ratatui::text::Line;
 use ratatui::widgets::Paragraph;
 use ratatui::{DefaultTerminal, Terminal, TerminalOptions, Viewport};
 use std::io::{self, IsTerminal as _};
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 /// The size of a terminal that reports none, such as a serial console.
@@ -57,15 +58,21 @@ impl Screen {
         Ok(screen)
     }
 
-    /// Shows each of `pages`, until the user quits.
-    pub async fn run(mut self, mut pages: mpsc::Receiver<Page>) -> io::Result<()> {
+    /// Shows each of `pages`, which are due every `interval`, until the user quits.
+    pub async fn run(
+        mut self,
+        mut pages: mpsc::Receiver<Page>,
+        interval: Duration,
+    ) -> io::Result<()> {
         let mut events = spawn_event_reader();
 
         loop {
+            self.page.expire(Instant::now(), interval);
             self.draw()?;
 
             tokio::select! {
                 Some(page) = pages.recv() => self.page = page,
+                () = tokio::time::sleep(Duration::from_secs(1)) => {}
                 event = events.recv() => match event {
                     Some(Event::Key(key)) if is_quit(key) => return Ok(()),
                     Some(Event::Key(key)) => self.handle_key(key.code),

@@ -79,7 +79,8 @@ pub async fn overview(console: &Console) -> Value {
     select_endpoints(console, &ranks, fallbacks);
 
     let load = monitor.last.as_ref().map(|last| load(&diagnostics.members, last, now));
-    let overview = summarize(console, &diagnostics, load);
+    let last_known = monitor.sampler.last_known(&diagnostics);
+    let overview = summarize(console, &diagnostics, last_known.as_ref(), load);
 
     let sample = monitor.last.insert(Sample { at: now, members: diagnostics.members, overview });
     sample.overview.clone()
@@ -104,7 +105,13 @@ async fn is_given_a_member(console: &Console, diagnostics: &Diagnostics) -> bool
 }
 
 /// Returns the overview as the page displays it. `load` is `None` for the first sample.
-fn summarize(console: &Console, diagnostics: &Diagnostics, load: Option<Value>) -> Value {
+fn summarize(
+    console: &Console,
+    live: &Diagnostics,
+    last_known: Option<&doctor::LastKnown>,
+    load: Option<Value>,
+) -> Value {
+    let diagnostics = last_known.map_or(live, |last| &last.diagnostics);
     let members = &diagnostics.members;
     let committed = states(members).map(|state| state.index).max().unwrap_or(0);
 
@@ -118,11 +125,12 @@ fn summarize(console: &Console, diagnostics: &Diagnostics, load: Option<Value>) 
         BackupState::Restorable { age_s, .. } => json!({"state": "restorable", "age": age_s}),
     });
 
-    let (text, severity) = doctor::availability(diagnostics, &doctor::diagnose(diagnostics));
+    let (text, severity) = doctor::availability(live, &doctor::diagnose(live));
     let tone = severity.map_or("good", doctor::Severity::name);
 
     json!({
         "availability": {"text": text, "tone": tone},
+        "lastKnown": last_known.map(|last| json!({"ageMs": last.age.as_millis() as u64})),
         "writable": console.is_writable,
         "isStale": console.is_leaderless.load(Ordering::Relaxed),
         "id": states(members).next().map(|state| format!("{:x}", state.cluster)),
@@ -134,7 +142,7 @@ fn summarize(console: &Console, diagnostics: &Diagnostics, load: Option<Value>) 
         "backup": backup,
         "members": Vec::from_iter(members.iter().map(|member| describe(member, committed))),
         "load": load,
-        "findings": findings(diagnostics),
+        "findings": findings(live),
         "timeline": Vec::from_iter(timeline::merge(members).iter().map(timeline::Entry::to_json)),
         "usage": usage_report(members),
     })
