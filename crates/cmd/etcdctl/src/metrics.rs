@@ -109,6 +109,12 @@ impl Interval<'_> {
         Some(calls / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE))
     }
 
+    /// Returns by how much a metric has grown, or `None` if it has not.
+    pub fn increase(&self, name: &str) -> Option<f64> {
+        let change = self.now.sum(name)? - self.before?.sum(name)?;
+        (change > 0.0).then_some(change)
+    }
+
     /// Returns a histogram's p99 in the interval, or since the member started if there is only one
     /// scrape. It is infinite beyond the highest bucket.
     pub fn p99(&self, name: &str) -> Option<f64> {

@@ -4,7 +4,7 @@
 use super::Severity::{self, Critical, Note, Warning};
 use super::{Diagnostics, Finding, Member, Scrape, State, progress, reachability, trust};
 use crate::hints;
-use crate::text::{shell_quoted, size};
+use crate::text::{age, shell_quoted, size};
 use api::pb::oxetcdpb::PeerProcess;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,6 +37,8 @@ const HISTORY_SINCE: i64 = 100_000;
 const WAL_FSYNC_S: f64 = 0.010;
 /// Highest p99 latency that etcd recommends for backend commits, in seconds.
 const BACKEND_COMMIT_S: f64 = 0.025;
+/// Minimum total duration of the syncs in a window, in seconds. One outlier is not a slow disk.
+const SYNC_TIME_MIN_S: f64 = 0.2;
 /// Round-trip time limit in seconds, equal to the default heartbeat interval of 100 ms.
 const ROUND_TRIP_S: f64 = 0.1;
 
@@ -67,6 +69,7 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
         check_actions(member, &mut findings);
     }
 
+    findings.extend(slow_disks(diagnostics));
     check_versions(diagnostics, &mut findings);
     findings.extend(migration(diagnostics));
     check_hashes(diagnostics, &mut findings);
@@ -655,7 +658,7 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
 
     check_fault_gauges(member, scrape, findings);
     check_clock_and_certificate(member, scrape, findings);
-    check_latencies(member, scrape, findings);
+    check_peer_latency(member, scrape, findings);
 }
 
 /// Reports the faults that an oxetcd member has detected itself.
@@ -730,29 +733,58 @@ fn check_clock_and_certificate(member: &Member, scrape: &Scrape, findings: &mut 
     }
 }
 
-/// Checks a member's p99 disk and network latencies.
-fn check_latencies(member: &Member, scrape: &Scrape, findings: &mut Vec<Finding>) {
-    let disk = "move the data directory to a faster or dedicated disk";
-    let network = "reduce the latency between members, or raise --heartbeat-interval and \
-                   --election-timeout on all of them";
-
-    for (check, label, took, limit, remedy) in [
-        ("disk", "WAL fsync latency", scrape.wal_fsync, WAL_FSYNC_S, disk),
-        ("disk", "backend commit latency", scrape.backend_commit, BACKEND_COMMIT_S, disk),
-        ("network", "peer round-trip time", scrape.peer_round_trip, ROUND_TRIP_S, network),
-    ] {
-        if let Some(took) = took.filter(|took| *took > limit) {
-            let took = milliseconds(took);
-            let limit = milliseconds(limit);
-            let problem =
-                format!("p99 {label} since startup is {took} (recommended: at most {limit})");
-            findings.push(member.finding(Warning, check, problem, remedy));
-        }
+fn check_peer_latency(member: &Member, scrape: &Scrape, findings: &mut Vec<Finding>) {
+    // The p99 is the upper bound of a bucket, whose lower bound is half of that.
+    if scrape.peer_round_trip.is_some_and(|bound| bound / 2.0 > ROUND_TRIP_S) {
+        let limit = milliseconds(ROUND_TRIP_S);
+        let problem = format!("over 1% of the round trips to peers since startup exceeded {limit}");
+        let remedy = "reduce the latency between members, or raise --heartbeat-interval and \
+                      --election-timeout on all of them";
+        findings.push(member.finding(Warning, "network", problem, remedy));
     }
 }
 
+/// Returns one finding for all disks that were slow recently. It quotes the mean, because a
+/// histogram has no exact quantiles.
+fn slow_disks(diagnostics: &Diagnostics) -> Option<Finding> {
+    // WAL syncs come first, because each write waits for them.
+    for (label, histogram, limit) in [
+        ("WAL sync", "etcd_disk_wal_fsync_duration_seconds", WAL_FSYNC_S),
+        ("backend commit", "etcd_disk_backend_commit_duration_seconds", BACKEND_COMMIT_S),
+    ] {
+        let mut slow = Vec::new();
+        let mut window = std::time::Duration::ZERO;
+        for member in &diagnostics.members {
+            if let Some(recent) = member.recent()
+                && let Some(total_s) = recent.increase(&format!("{histogram}_sum"))
+                && let Some(count) = recent.increase(&format!("{histogram}_count"))
+                && total_s > SYNC_TIME_MIN_S.max(count * limit)
+            {
+                slow.push(format!(
+                    "{} on {}",
+                    milliseconds(total_s / count),
+                    member.display_name()
+                ));
+                window = window.max(recent.elapsed);
+            }
+        }
+
+        if !slow.is_empty() {
+            let problem = format!(
+                "in the last {}, the average {label} took {} (recommended: under {})",
+                age(window),
+                slow.join(", "),
+                milliseconds(limit)
+            );
+            let remedy = "move the data directory to a faster or dedicated disk";
+            return Some(cluster_finding(Warning, "disk", problem, remedy));
+        }
+    }
+    None
+}
+
 fn milliseconds(seconds: f64) -> String {
-    if seconds.is_finite() { format!("{:.0} ms", seconds * 1000.0) } else { "more than 8 s".into() }
+    format!("{:.0} ms", seconds * 1000.0)
 }
 
 /// Checks that all members have the same cluster ID and versions, and reports an ongoing downgrade.
@@ -1133,7 +1165,7 @@ mod tests {
             member.scrape.as_mut().unwrap()
         }
 
-        let table: [(Severity, &str, InjectFault); 16] = [
+        let table: [(Severity, &str, InjectFault); 14] = [
             (Critical, "unreachable", |m| m.state = Err("connection refused; start it".into())),
             (Critical, "quota", |m| state(m).size = 2_100_000_000),
             (Warning, "quota", |m| state(m).size = 1_800_000_000),
@@ -1151,8 +1183,6 @@ mod tests {
             (Warning, "clock", |m| web(m).clock_offset = Some(-3.0)),
             (Critical, "certificate", |m| web(m).certificate_days = Some(2)),
             (Warning, "certificate", |m| web(m).certificate_days = Some(29)),
-            (Warning, "disk", |m| web(m).wal_fsync = Some(0.016)),
-            (Warning, "disk", |m| web(m).backend_commit = Some(0.032)),
             (Warning, "network", |m| web(m).peer_round_trip = Some(f64::INFINITY)),
             (Warning, "network", |m| state(m).round_trip = std::time::Duration::from_millis(101)),
             (Note, "metrics", |m| m.scrape = Err("connection refused".into())),
@@ -1579,5 +1609,25 @@ mod tests {
             let text = super::super::report::render(&diagnostics, &diagnose(&diagnostics), false);
             assert!(text.lines().next().unwrap().contains(expected), "{expected}: {text}");
         }
+    }
+
+    /// Sets the metrics that the member at `index` had 30 s ago.
+    fn export_earlier(diagnostics: &mut Diagnostics, index: usize, page: &str) {
+        let metrics = crate::metrics::Metrics::parse(page);
+        diagnostics.members[index].baseline = Some((metrics, std::time::Duration::from_secs(30)));
+    }
+
+    #[test]
+    fn slow_disks_are_one_finding_about_the_recent_window() {
+        let name = "etcd_disk_wal_fsync_duration_seconds";
+        let mut diagnostics = cluster(3);
+        for (index, total_s) in [900.5, 904.1, 907.0].into_iter().enumerate() {
+            export_earlier(&mut diagnostics, index, &format!("{name}_sum 900\n{name}_count 100"));
+            export(&mut diagnostics, index, &format!("{name}_sum {total_s}\n{name}_count 200"));
+        }
+
+        assert_eq!(finding_keys(&diagnostics), one(Warning, "disk", ""));
+        let expected = "in the last 30 s, the average WAL sync took 41 ms on m2, 70 ms on m3 (";
+        assert!(diagnose(&diagnostics)[0].problem.starts_with(expected));
     }
 }

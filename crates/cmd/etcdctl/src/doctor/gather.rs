@@ -26,6 +26,8 @@ const ENDPOINTS_MAX: usize = 64;
 const HASH_BYTES_PER_SECOND: u64 = 2_000_000;
 /// Minimum timeout of an inspection, in which a member waits up to a second for a silent peer.
 const INSPECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+/// Time for which the doctor observes the members' latencies and growth.
+const WINDOW: Duration = Duration::from_secs(1);
 /// Message for a member whose relayed inspection has no status.
 const HUNG_HINT: &str = "its process runs, but does not report its status; check its log, its disk \
                          and its CPU";
@@ -50,10 +52,44 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
     let share = ctl.timeout() / 10;
 
     let mut diagnostics = Diagnostics::new(ctl, members(ctl).await);
+    let sampled = Instant::now();
 
     let left = ctl.timeout().saturating_sub(started.elapsed()).max(share * 4);
     fetch_hashes(ctl, &mut diagnostics, left).await;
+
+    if diagnostics.has_status() {
+        tokio::time::sleep(WINDOW.saturating_sub(sampled.elapsed())).await;
+        refresh_metrics(ctl, &mut diagnostics.members).await;
+    }
     diagnostics
+}
+
+/// Fetches the metrics of `members` again, and keeps the previous ones as the baseline.
+async fn refresh_metrics(ctl: &Ctl, members: &mut [Member]) {
+    let scrapes = members.iter().map(|member| scrape_again(ctl, members, member));
+    let scrapes = futures_util::future::join_all(scrapes).await;
+
+    for (member, scrape) in members.iter_mut().zip(scrapes) {
+        if let Some(scrape) = scrape
+            && let Ok(earlier) = std::mem::replace(&mut member.scrape, Ok(scrape))
+        {
+            member.set_baseline(&earlier);
+        }
+    }
+    progress::set_stalls(members);
+}
+
+async fn scrape_again(ctl: &Ctl, members: &[Member], member: &Member) -> Option<Scrape> {
+    if member.state.is_err() || member.scrape.is_err() {
+        return None;
+    }
+
+    let timeout = (ctl.timeout() / 3).max(INSPECT_TIMEOUT_MIN);
+    if let Some(error) = &member.direct_error {
+        let target = Member { state: Err(error.clone()), ..member.clone() };
+        return relay(ctl, members, &target, timeout).await?.scrape.ok();
+    }
+    tokio::time::timeout(timeout, metrics(&member.endpoint, &ctl.context)).await.ok()?.ok()
 }
 
 /// Returns the status and metrics of every cluster member and of any other endpoint that the user
@@ -114,7 +150,7 @@ async fn relay(
     let reaches_target = |member: &&Member| {
         member.link_to(target.id).is_some_and(|link| link.process() == PeerProcess::Oxetcd)
     };
-    let through = members.iter().find(reaches_target)?;
+    let through = members.iter().filter(|member| member.is_direct()).find(reaches_target)?;
 
     let client = ctl.client.with_own_failures().with_endpoint(&through.endpoint);
     let login = if through.role() == "no leader" { login(&ctl.context.config) } else { None };
@@ -582,6 +618,7 @@ fn parse_metrics(page: &str) -> Scrape {
     };
 
     Scrape {
+        at: Some(Instant::now()),
         wal_fsync: p99("etcd_disk_wal_fsync_duration_seconds"),
         backend_commit: p99("etcd_disk_backend_commit_duration_seconds"),
         peer_round_trip: p99("etcd_network_peer_round_trip_time_seconds"),

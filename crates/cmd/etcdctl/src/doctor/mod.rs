@@ -41,7 +41,7 @@ use crate::output::Format;
 use crate::text::size;
 use api::pb::etcdserverpb as pb;
 use cli::{Call, Exit, print};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Data collected from one member, or from an endpoint that belongs to no listed member.
 #[derive(Clone, Debug, PartialEq)]
@@ -78,6 +78,8 @@ pub struct Member {
     pub state: Result<State, String>,
     pub hash: Option<Hash>,
     pub scrape: Result<Scrape, String>,
+    /// Earlier metrics, and the time from them to `scrape`.
+    pub baseline: Option<(Metrics, Duration)>,
     /// The report of the Usage service, or the reason why access to it was denied. `None` if the
     /// member is unreachable or runs Go etcd.
     pub activity: Option<Result<api::pb::oxetcdpb::ActivityResponse, String>>,
@@ -153,6 +155,18 @@ impl Member {
         self.scrape.as_ref().ok().map(|scrape| &scrape.metrics)
     }
 
+    /// Makes `earlier` the baseline of this member's metrics.
+    fn set_baseline(&mut self, earlier: &Scrape) {
+        let now = self.scrape.as_ref().ok().and_then(|scrape| scrape.at);
+        self.baseline = now.zip(earlier.at).map(|(now, at)| (earlier.metrics.clone(), now - at));
+    }
+
+    /// Returns the change of this member's metrics since its baseline.
+    fn recent(&self) -> Option<Interval<'_>> {
+        let (before, elapsed) = self.baseline.as_ref()?;
+        Some(Interval { now: self.metrics()?, before: Some(before), elapsed: *elapsed })
+    }
+
     /// Returns the change of this member's metrics since `earlier`, which was sampled `elapsed`
     /// ago.
     pub fn since<'a>(&'a self, earlier: &'a [Member], elapsed: Duration) -> Option<Interval<'a>> {
@@ -185,6 +199,7 @@ impl Default for Member {
             activity: None,
             limits: None,
             scrape: Err(String::new()),
+            baseline: None,
         }
     }
 }
@@ -254,6 +269,8 @@ pub struct Hash {
 /// Data obtained by fetching a member's `/metrics`, including its clock and TLS certificate.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scrape {
+    /// When the metrics arrived.
+    pub at: Option<Instant>,
     /// The member's clock minus the local clock, in seconds. The HTTP `Date` header has one-second
     /// resolution, so smaller offsets are not significant.
     pub clock_offset: Option<f64>,

@@ -10,6 +10,9 @@ use client::Address;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+/// Time after which a sample becomes the baseline. Findings thus cover up to twice this time.
+const BASELINE_AGE: Duration = Duration::from_secs(30);
+
 /// The state of a cluster before a total outage.
 #[derive(Debug)]
 pub struct LastKnown {
@@ -33,6 +36,9 @@ pub struct Sampler {
     fallbacks: BTreeSet<String>,
     /// When each member that is down was first seen to be.
     down_since: BTreeMap<u64, Instant>,
+    /// The sample with which the metrics are compared.
+    baseline: Vec<Member>,
+    next_baseline: Option<(Instant, Vec<Member>)>,
     /// The latest sample in which a member returned its status.
     last_known: Option<(Instant, Diagnostics)>,
 }
@@ -65,6 +71,7 @@ impl Sampler {
         };
         self.drop_dead_aliases(ctl.client.endpoints(), &mut members);
         self.time_outages(&mut members);
+        self.set_baselines(&mut members);
 
         let diagnostics = Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) };
         if diagnostics.has_status() {
@@ -123,6 +130,21 @@ impl Sampler {
 
         if members.iter().any(|member| member.is_listed && member.state.is_ok()) {
             members.retain(|m| !is_dead_alias(m) || !self.member_aliases.contains(&m.endpoint));
+        }
+    }
+
+    fn set_baselines(&mut self, members: &mut [Member]) {
+        if self.next_baseline.as_ref().is_none_or(|(at, _)| at.elapsed() >= BASELINE_AGE) {
+            let previous = self.next_baseline.replace((Instant::now(), members.to_vec()));
+            self.baseline = previous.map_or_else(|| members.to_vec(), |(_, sample)| sample);
+        }
+
+        for member in members {
+            let same =
+                self.baseline.iter().find(|m| m.id == member.id && m.endpoint == member.endpoint);
+            if let Some(Member { scrape: Ok(earlier), .. }) = same {
+                member.set_baseline(earlier);
+            }
         }
     }
 
