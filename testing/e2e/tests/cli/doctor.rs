@@ -357,6 +357,7 @@ fn doctor_warns_before_quota_is_reached_and_reports_alarm() {
     assert!(warned, "check doctor should warn before the quota is reached");
     let report = run_doctor(dir.path(), &flags).0;
     assert!(findings(&report).contains(&"critical alarm default".to_owned()), "{report:#}");
+    assert!(report.to_string().contains("a compaction would free about"), "{report:#}");
 }
 
 #[test]

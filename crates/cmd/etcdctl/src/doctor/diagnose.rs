@@ -2,7 +2,7 @@
 //! can be tested without a cluster.
 
 use super::Severity::{self, Critical, Note, Warning};
-use super::{Diagnostics, Finding, Member, Scrape, State, progress, reachability, trust};
+use super::{Diagnostics, Finding, Member, Scrape, State, progress, reachability, space, trust};
 use crate::hints;
 use crate::text::{age, shell_quoted, size};
 use api::pb::oxetcdpb::PeerProcess;
@@ -15,6 +15,8 @@ const VOTERS_MAX: usize = 7;
 /// `FREE_BYTES_MIN`.
 const FREE_SHARE: f64 = 0.5;
 const FREE_BYTES_MIN: i64 = 100 << 20;
+/// Part of the data from which a compaction alone takes a full database well below the warning.
+const HISTORY_SHARE: f64 = 0.3;
 /// A certificate that expires in fewer than this many days is reported as a warning.
 pub(super) const DAYS_WARNING: i64 = 30;
 /// A certificate that expires in fewer than this many days is reported as critical.
@@ -480,18 +482,17 @@ fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             )
         } else {
             // The full member may not be among those that have responded.
-            if let Some((_, quota)) = diagnostics.fullest()
+            if let Some((fullest, quota)) = diagnostics.fullest()
                 && raiser.is_some_and(|raiser| raiser.state.is_ok())
             {
                 problem += &format!(". The database uses {quota}");
+                problem += &space::explain(diagnostics, fullest);
             }
 
             if runs_only_oxetcd(diagnostics) {
                 problem += ". The alarm clears itself below 80%";
-                space_remedy(diagnostics)
-            } else {
-                space_remedy(diagnostics) + " ; etcdctl alarm disarm"
             }
+            space_remedy(diagnostics)
         };
 
         let member = if id == 0 { String::new() } else { diagnostics.name_of(id) };
@@ -539,14 +540,25 @@ fn runs_only_oxetcd(diagnostics: &Diagnostics) -> bool {
 fn space_remedy(diagnostics: &Diagnostics) -> String {
     const CHOICE: &str = "raise --quota-backend-bytes on all members, or delete unneeded keys";
 
-    let compact = hints::compaction_command("");
-    if runs_only_oxetcd(diagnostics) {
-        return format!("{CHOICE} and then run: {compact}");
+    let mut run = format!("run: {}", hints::compaction_command(""));
+    if !runs_only_oxetcd(diagnostics) {
+        run += " ; etcdctl defrag --cluster";
+        if diagnostics.alarm_types().contains("NOSPACE") {
+            run += " ; etcdctl alarm disarm";
+        }
+        if !diagnostics.members.iter().all(Member::is_direct) {
+            run += " (on a host that reaches the members)";
+        }
     }
 
-    let reaches_all = diagnostics.members.iter().all(Member::is_direct);
-    let place = if reaches_all { "" } else { ", on a host that reaches the members," };
-    format!("{CHOICE} and then{place} run: {compact} ; etcdctl defrag --cluster")
+    match space::history_share(diagnostics) {
+        Some(share) if share >= HISTORY_SHARE => format!(
+            "to discard the history, {run} ; to keep it short, set or lower \
+             --auto-compaction-retention on all members"
+        ),
+        Some(_) => format!("{CHOICE} and then {run}"),
+        None => format!("to discard the history, {run} ; if that frees too little, {CHOICE} first"),
+    }
 }
 
 /// Reports the fullest member if it nears its quota. All members hold the same data, so the others
@@ -557,7 +569,7 @@ fn near_quota(diagnostics: &Diagnostics) -> Option<Finding> {
         return None;
     }
 
-    let problem = format!("the database uses {quota}");
+    let problem = format!("the database uses {quota}{}", space::explain(diagnostics, member));
     let voter_quota = voters(diagnostics).filter_map(Member::quota).map(|quota| quota.max).min();
     let remedy = match voter_quota {
         Some(max) if member.is_learner && quota.max < max => {
@@ -1629,5 +1641,38 @@ mod tests {
         assert_eq!(finding_keys(&diagnostics), one(Warning, "disk", ""));
         let expected = "in the last 30 s, the average WAL sync took 41 ms on m2, 70 ms on m3 (";
         assert!(diagnose(&diagnostics)[0].problem.starts_with(expected));
+    }
+
+    #[test]
+    fn quota_finding_names_the_history_the_time_left_and_the_writer() {
+        use api::pb::oxetcdpb::{ActivityResponse, PrefixSize, Traffic};
+
+        let traffic = |name: &'static str| {
+            vec![Traffic { name: name.into(), received_bytes: 9, ..Traffic::default() }]
+        };
+        let mut diagnostics = cluster(1);
+        diagnostics.members[0].activity = Some(Ok(ActivityResponse {
+            clients: traffic("app@10.0.0.7"),
+            prefixes: traffic("/jobs/"),
+            ..ActivityResponse::default()
+        }));
+
+        let state = diagnostics.members[0].state.as_mut().unwrap();
+        state.quota = 100_000;
+        state.size_in_use = 90_000;
+        export_earlier(&mut diagnostics, 0, "etcd_mvcc_db_total_size_in_use_in_bytes 89000");
+        export(&mut diagnostics, 0, "etcd_mvcc_db_total_size_in_use_in_bytes 90000");
+
+        for (bytes, history_bytes, freed, advice) in
+            [(1, 99, "89 kB", "to discard"), (80, 20, "18 kB", "raise")]
+        {
+            diagnostics.stored = Some(PrefixSize { bytes, history_bytes, ..PrefixSize::default() });
+
+            let finding = diagnose(&diagnostics).remove(0);
+            assert!(finding.remedy.starts_with(advice), "{finding:?}");
+            for text in [freed, "full in about 5 min", "app@10.0.0.7", "/jobs/"] {
+                assert!(finding.problem.contains(text), "{finding:?}");
+            }
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Collects the data for `check doctor`. Each round queries all endpoints concurrently and gets a
 //! share of the timeout.
 
-use super::{Diagnostics, Hash, Liveness, Member, Scrape, State, progress, reachability};
+use super::{Diagnostics, Hash, Liveness, Member, Scrape, State, progress, reachability, space};
 use crate::globals::Ctl;
 use crate::hints::{self, HintContext};
 use crate::metrics::Metrics;
@@ -56,6 +56,12 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
 
     let left = ctl.timeout().saturating_sub(started.elapsed()).max(share * 4);
     fetch_hashes(ctl, &mut diagnostics, left).await;
+
+    if let Some(client) = space::scanner(ctl, &diagnostics) {
+        let size = diagnostics.fullest().map_or(0, |(_, quota)| quota.used);
+        let timeout = hash_timeout(left, ctl.is_timeout_given(), size);
+        diagnostics.stored = space::measure(client.with_timeout(timeout)).await;
+    }
 
     if diagnostics.has_status() {
         tokio::time::sleep(WINDOW.saturating_sub(sampled.elapsed())).await;

@@ -21,6 +21,7 @@ mod progress;
 mod reachability;
 mod report;
 mod sampler;
+mod space;
 mod summary;
 mod tenancy;
 pub mod timeline;
@@ -293,6 +294,8 @@ pub struct Diagnostics {
     pub members: Vec<Member>,
     /// Whether any endpoint returned the member list.
     pub is_listed: bool,
+    /// The size of all keys and their history. Only oxetcd measures it, and only if space is short.
+    pub stored: Option<api::pb::oxetcdpb::PrefixSize>,
     /// For each voting member whose `HashKV` request returned no hash, the reason.
     pub unhashed: Vec<String>,
     /// The user's connection flags for the commands in remedies, each preceded by a space.

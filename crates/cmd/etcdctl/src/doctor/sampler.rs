@@ -1,17 +1,20 @@
 //! Samples a cluster repeatedly, for `top` and the console.
 
 use super::diagnose::without_endpoints;
-use super::{Diagnostics, Liveness, Member, gather};
+use super::{Diagnostics, Liveness, Member, gather, space};
 use crate::globals::Ctl;
 use crate::text::shell_quoted;
 use api::pb::etcdserverpb as pb;
-use api::pb::oxetcdpb::Outage;
+use api::pb::oxetcdpb::{Outage, PrefixSize};
 use client::Address;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
 
 /// Time after which a sample becomes the baseline. Findings thus cover up to twice this time.
 const BASELINE_AGE: Duration = Duration::from_secs(30);
+/// Time between scans for the size of the history, and the timeout of each.
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of a cluster before a total outage.
 #[derive(Debug)]
@@ -36,6 +39,7 @@ pub struct Sampler {
     fallbacks: BTreeSet<String>,
     /// When each member that is down was first seen to be.
     down_since: BTreeMap<u64, Instant>,
+    history: HistoryScan,
     /// The sample with which the metrics are compared.
     baseline: Vec<Member>,
     next_baseline: Option<(Instant, Vec<Member>)>,
@@ -43,8 +47,35 @@ pub struct Sampler {
     last_known: Option<(Instant, Diagnostics)>,
 }
 
+/// Measures the history in the background, because a scan must not delay a sample.
+#[derive(Default)]
+struct HistoryScan {
+    started: Option<Instant>,
+    running: JoinSet<Option<PrefixSize>>,
+    latest: Option<PrefixSize>,
+}
+
+impl HistoryScan {
+    /// Starts a scan if one is due, and returns the latest result.
+    fn poll(&mut self, ctl: &Ctl, diagnostics: &Diagnostics) -> Option<PrefixSize> {
+        let Some(client) = space::scanner(ctl, diagnostics) else {
+            *self = HistoryScan::default();
+            return None;
+        };
+
+        while let Some(result) = self.running.try_join_next() {
+            self.latest = result.ok().flatten();
+        }
+        if self.started.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL) {
+            self.started = Some(Instant::now());
+            self.running.spawn(space::measure(client.with_timeout(SCAN_INTERVAL)));
+        }
+        self.latest.clone()
+    }
+}
+
 impl Sampler {
-    /// Queries all members. Unlike the doctor, this reads no database.
+    /// Queries all members. Unlike the doctor, this compares no hashes.
     pub async fn sample(&mut self, ctl: &Ctl) -> Diagnostics {
         let mut members = Vec::new();
         if let Some(listed) = &self.listed {
@@ -73,7 +104,8 @@ impl Sampler {
         self.time_outages(&mut members);
         self.set_baselines(&mut members);
 
-        let diagnostics = Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) };
+        let mut diagnostics = Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) };
+        diagnostics.stored = self.history.poll(ctl, &diagnostics);
         if diagnostics.has_status() {
             self.last_known = Some((Instant::now(), diagnostics.clone()));
         }

@@ -44,7 +44,7 @@ pub struct Monitor {
     has_seen_other_server: bool,
 }
 
-/// Samples all members. Unlike the full check, this reads no database.
+/// Samples all members. Unlike the full check, this compares no hashes.
 pub async fn overview(console: &Console) -> Value {
     let mut monitor = console.monitor.lock().await;
     if let Some(sample) = &monitor.last
