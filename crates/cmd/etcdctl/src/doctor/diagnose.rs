@@ -39,7 +39,7 @@ const HISTORY_SINCE: i64 = 100_000;
 const WAL_FSYNC_S: f64 = 0.010;
 /// Highest p99 latency that etcd recommends for backend commits, in seconds.
 const BACKEND_COMMIT_S: f64 = 0.025;
-/// Minimum total duration of the syncs in a window, in seconds. One outlier is not a slow disk.
+/// Minimum total duration of the syncs in a window, in seconds. Less hardly delays any client.
 const SYNC_TIME_MIN_S: f64 = 0.2;
 /// Round-trip time limit in seconds, equal to the default heartbeat interval of 100 ms.
 const ROUND_TRIP_S: f64 = 0.1;
@@ -1580,6 +1580,7 @@ mod tests {
     fn dead_members_and_outdated_reports_are_not_stalls() {
         let mut diagnostics = cluster(5);
         diagnostics.members[4].state = Err("connection refused; start it".into());
+        diagnostics.members[4].scrape = Member::default().scrape;
         lose_leader(&mut diagnostics.members[3..]);
         export(&mut diagnostics, 0, &stalled(5, "replication"));
         export(&mut diagnostics, 3, &stalled(2, "wal"));
@@ -1674,5 +1675,18 @@ mod tests {
                 assert!(finding.problem.contains(text), "{finding:?}");
             }
         }
+    }
+
+    #[test]
+    fn commands_are_separated_from_the_prose_of_a_remedy() {
+        let compact = hints::compaction_command(" --endpoints=a,b");
+        let quoted = format!("etcdctl x {}", shell_quoted("a'; \"$(b)"));
+        let remedy = format!("run: {compact} ; {quoted}, or (etcdctl y) or {QUORUM_REMEDY}");
+
+        let finding = cluster_finding(Note, "size", "", remedy);
+        assert_eq!(
+            finding.commands(),
+            [compact.as_str(), quoted.as_str(), "etcdctl y", "etcdctl cluster recover"]
+        );
     }
 }

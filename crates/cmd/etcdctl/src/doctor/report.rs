@@ -47,6 +47,42 @@ impl Finding {
         let separator = if self.member.is_empty() { "" } else { ": " };
         masked(&format!("{}: {}{separator}{}", self.check, self.member, self.problem))
     }
+
+    /// Returns the etcdctl commands in the remedy, where punctuation must follow each.
+    pub fn commands(&self) -> Vec<&str> {
+        let mut commands = Vec::new();
+        let mut rest = self.remedy.as_str();
+        while let Some(start) = rest.find("etcdctl ") {
+            let (command, after) = rest[start..].split_at(command_len(&rest[start..]));
+            commands.push(command.trim_end());
+            rest = after;
+        }
+        commands
+    }
+}
+
+/// Returns the offset of the first punctuation in `text` that is outside of quotes and `$(…)`.
+fn command_len(text: &str) -> usize {
+    let mut quote = None;
+    let mut depth = 0;
+
+    let mut characters = text.char_indices();
+    while let Some((at, character)) = characters.next() {
+        match character {
+            '\\' if quote != Some('\'') => {
+                characters.next();
+            }
+            _ if quote == Some(character) => quote = None,
+            _ if quote.is_some() => {}
+            '\'' | '"' => quote = Some(character),
+            '(' if text[..at].ends_with('$') => depth += 1,
+            ')' if depth > 0 => depth -= 1,
+            '(' | ')' | ';' => return at,
+            ',' if text[at..].starts_with(", ") => return at,
+            _ => {}
+        }
+    }
+    text.len()
 }
 
 fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
@@ -128,6 +164,7 @@ fn finding_json(finding: &Finding) -> String {
         .text("member", &finding.member)
         .text("problem", &finding.problem)
         .text("remedy", &finding.remedy)
+        .raw("commands", &serde_json::Value::from(finding.commands()).to_string())
         .finish()
 }
 

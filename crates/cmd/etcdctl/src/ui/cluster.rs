@@ -247,6 +247,7 @@ fn findings(diagnostics: &Diagnostics) -> Vec<Value> {
             "member": finding.member,
             "problem": finding.problem,
             "remedy": finding.remedy,
+            "commands": finding.commands(),
         })
     };
     doctor::once_each(&doctor::diagnose(diagnostics)).into_iter().map(describe).collect()
