@@ -59,7 +59,8 @@ function Matches({ prefix, text, view }) {
       pages.busy && pages.remaining
         ? html`<${Empty}>${plural(pages.remaining, "key")} left to search…<//>`
         : html`<${More} pages=${pages} empty="No key name contains this text." />`
-    }`;
+    }
+    <${Empty}><a href=${view.link({ key: parseKey(text) })}>Open this exact key</a><//>`;
 }
 
 /** Moves the focus through the tree, and opens and closes prefixes. */
@@ -139,8 +140,11 @@ function KeyPanel({ name, revision, view }) {
     Lease: kv.lease ?? "None",
   };
   const content = ({ kv, revision }) => {
-    if (!kv) return html`<${Empty}>This key does not exist.<//>`;
     if (tab === "History") return html`<${History} ...${{ name, revision, reveal, onReveal }} />`;
+    if (!kv) {
+      const history = html`<button onClick=${() => setTab("History")}>Show its history</button>`;
+      return html`<${Empty}>This key does not exist.${history}<//>`;
+    }
     return kv.value === null
       ? html`<${Hidden} onReveal=${onReveal} />`
       : html`<${Value} value=${kv.value} />`;

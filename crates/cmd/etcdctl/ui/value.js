@@ -126,7 +126,14 @@ export const Hidden = ({ onReveal }) =>
 export function History({ name, revision, reveal, onReveal }) {
   const pages = usePages("history", { key: name, revision, reveal });
   const entry = (kv, n) => {
-    const before = pages.items[n + 1]?.value;
+    if (kv.isDelete)
+      return html`<article key=${kv.modRevision}>
+        <h3>Revision ${kv.modRevision}<span class="critical">deleted</span></h3>
+      </article>`;
+
+    // The last value of a deleted key is shown in full, so that it can be put back.
+    const isLastValue = pages.items[n - 1]?.isDelete;
+    const before = isLastValue ? undefined : pages.items[n + 1]?.value;
     let content = html`<${Diff} before=${before} after=${kv.value} />`;
     if (before === undefined) content = html`<${Value} value=${kv.value} />`;
     if (before === null || kv.value === null) content = html`<${Hidden} onReveal=${onReveal} />`;
@@ -139,7 +146,10 @@ export function History({ name, revision, reveal, onReveal }) {
       ${content}
     </article>`;
   };
+  const empty = pages.absentSince
+    ? `This key has not existed since revision ${pages.absentSince}.`
+    : "There is no history.";
   return html` ${pages.items.map(entry)}
-    <${More} pages=${pages} empty="There is no history." />
+    <${More} pages=${pages} empty=${empty} />
     ${pages.compacted && html`<${Empty}>Older revisions have been compacted.<//>`}`;
 }

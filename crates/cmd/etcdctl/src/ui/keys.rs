@@ -2,7 +2,8 @@
 
 use super::action::{Base64, Decimal, Read, Scan, base64};
 use super::{Console, Failure};
-use api::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use api::pb::etcdserverpb::watch_create_request::FilterType;
+use api::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchResponse};
 use api::usage::directory;
 use client::{Branch, Client, Compare, Event, EventType, KeyValue, Op, Ops, Request, prefix_end};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -19,6 +20,11 @@ const SEARCH_KEYS: i64 = 20_000;
 const LIST_TIME: Duration = Duration::from_secs(1);
 /// Number of revisions in a page of history.
 const HISTORY_PAGE: usize = 10;
+/// Numbers of recent revisions in which to search for a deletion, in turn. They start small and
+/// are limited, because Go etcd loads all values of these revisions into memory.
+const DELETION_WINDOWS: [i64; 3] = [1_000, 10_000, 100_000];
+/// How long a watch may be silent before it requests a progress notification.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a watch collects events before it sends them, so that a busy prefix cannot flood the
 /// page.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -175,7 +181,8 @@ pub async fn get(console: &Console, key: &[u8], read: Read) -> Result<Value, Fai
     Ok(json!({"kv": kv, "revision": revision_of(&found, read)}))
 }
 
-/// Lists the revisions of a key, newest first, back to its creation or the last compaction.
+/// Lists the revisions of a key, newest first, back to its creation or the last compaction. The
+/// list of a deleted key starts with its deletion.
 pub async fn history(
     console: &Console,
     key: &[u8],
@@ -195,16 +202,113 @@ pub async fn history(
             response => response?,
         };
 
-        let found = response.kvs.pop();
-        if let Some(kv) = &found {
-            items.push(key_value(kv, read));
+        if let Some(kv) = response.kvs.pop() {
+            items.push(key_value(&kv, read));
+            // Version 1 is the key's creation, where its history ends.
+            next = (kv.version > 1).then_some(kv.mod_revision - 1);
+            continue;
         }
 
-        // Version 1 is the key's creation, where its history ends.
-        next = found.filter(|kv| kv.version > 1).map(|kv| kv.mod_revision - 1);
+        let end = if revision > 0 { revision } else { response.revision() };
+        let search = last_deletion(&console.client, key, end);
+        let Ok(deletion) = tokio::time::timeout(console.ctl.timeout(), search).await else {
+            let text = "The search for this key's deletion timed out. Raise --command-timeout.";
+            return Err(Failure(StatusCode::BAD_GATEWAY, text.into()));
+        };
+
+        match deletion? {
+            Deletion::At(deleted) => {
+                items.push(json!({"isDelete": true, "modRevision": deleted.to_string()}));
+                next = Some(deleted - 1);
+            }
+            Deletion::NoneSince(start) => {
+                return Ok(json!({"items": items, "absentSince": start.to_string()}));
+            }
+        }
     }
 
     Ok(json!({"items": items, "next": next.map(|revision| revision.to_string())}))
+}
+
+/// The result of a search for a key's deletion.
+enum Deletion {
+    /// The revision that deleted the key.
+    At(i64),
+    /// The oldest revision that was searched.
+    NoneSince(i64),
+}
+
+/// Finds the last deletion of `key` up to revision `end`. Only a watch reports deletions.
+async fn last_deletion(client: &Client, key: &[u8], end: i64) -> Result<Deletion, client::Error> {
+    let watch_from = |start_revision: i64| {
+        client.watch_with(WatchCreateRequest {
+            key: key.to_vec().into(),
+            start_revision,
+            filters: vec![FilterType::Noput as i32],
+            ..Default::default()
+        })
+    };
+
+    let mut oldest = 1;
+    let mut start = end;
+    for window in DELETION_WINDOWS {
+        start = (end - window).max(oldest);
+        let mut watch = watch_from(start);
+        let mut last = None;
+        loop {
+            let response = next_response(&mut watch).await?;
+            if response.compact_revision > 0 {
+                oldest = response.compact_revision;
+                start = oldest;
+                watch = watch_from(start);
+                continue;
+            }
+
+            let deleted = response.events.iter().filter_map(|event| event.kv.as_ref());
+            let revisions = deleted.map(|kv| kv.mod_revision).filter(|revision| *revision <= end);
+            last = last.max(revisions.max());
+
+            // The server reports progress only after it has sent all earlier events.
+            if response.events.is_empty() && response.revision() >= end {
+                break;
+            }
+        }
+
+        if let Some(revision) = last {
+            return Ok(Deletion::At(revision));
+        }
+        if start == oldest {
+            break;
+        }
+    }
+
+    Ok(Deletion::NoneSince(start))
+}
+
+/// Returns the next events, compaction or progress notification of `watch`. It requests progress
+/// repeatedly, because the server ignores the request while the watch is catching up.
+async fn next_response(watch: &mut client::Watch) -> Result<WatchResponse, client::Error> {
+    loop {
+        // A timeout would abandon an attempt to connect.
+        let received = if watch.is_connected() {
+            tokio::time::timeout(PROGRESS_INTERVAL, watch.next()).await
+        } else {
+            Ok(watch.next().await)
+        };
+        let Ok(response) = received else {
+            watch.request_progress().await;
+            continue;
+        };
+
+        match response? {
+            Some(response) if response.canceled && response.compact_revision == 0 => {
+                return Err(client::Error::WatchCanceled(response.cancel_reason));
+            }
+            Some(response) if response.created && !response.canceled => {}
+            Some(response) => return Ok(response),
+            None => return Err(client::Error::WatchCanceled("the watch has ended".into())),
+        }
+    }
 }
 
 /// Streams the changes of a key or prefix, newest first in each update, without values.

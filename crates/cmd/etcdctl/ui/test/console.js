@@ -425,7 +425,19 @@ for (const [server, programs] of [
       await see("have been compacted");
       await press("Delete");
       await page.getByRole("dialog").getByRole("button", { name: "Delete" }).click();
+      await see(/^deleted$/, "Selection");
+      await see(/^mine é$/, "Selection");
+      await press("Value");
       await see("This key does not exist.");
+
+      // The deletion is no longer the latest revision.
+      ctl("put", "other", "v");
+      await press("Show its history");
+      await see(/^mine é$/, "Selection");
+      await page.getByLabel("Search").pressSequentially("never\n");
+      await page.getByRole("link", { name: "Open this exact key" }).click();
+      await press("Show its history");
+      await see("has not existed since revision 3");
 
       await go("keys");
       await press("Watch changes");
