@@ -2,12 +2,13 @@
 import { usePages } from "./api.js";
 import { count, duration, plural, showKey } from "./format.js";
 import { html, useState } from "./vendor/libraries.js";
-import { Badge, Bar, Card, KeyLink, More, Table } from "./widgets.js";
+import { Badge, Bar, Card, KeyLink, More, ReadAt, Table } from "./widgets.js";
 
 function List({ title, action, columns, note, empty }) {
   const [version, setVersion] = useState(0);
   const pages = usePages(action, {}, { version });
-  const refresh = html`<button onClick=${() => setVersion(version + 1)}>Refresh</button>`;
+  const refresh = html`<${ReadAt} time=${pages.time} />
+    <button onClick=${() => setVersion(version + 1)}>Refresh</button>`;
   return html` <${Card}
     title=${title}
     note=${pages.total !== undefined && note(pages)}

@@ -1,7 +1,7 @@
 // The page frame: navigation, theme, keyboard shortcuts, and the periodic cluster sample.
 import { Access, Leases } from "./access.js";
-import { call, takeToken } from "./api.js";
-import { plural } from "./format.js";
+import { call, takeToken, useAge } from "./api.js";
+import { ago, plural, timeAt } from "./format.js";
 import { Keys } from "./keys.js";
 import { Overview } from "./overview.js";
 import { Timeline } from "./timeline.js";
@@ -27,27 +27,56 @@ const PAGES = {
   timeline: ["Timeline", Timeline],
 };
 
-/** Samples the cluster while the tab is visible. */
+/** Adds `ms` to the ages in a sample, so that its events keep their times while it gets old. */
+const withAge = (cluster, ms) => ({
+  ...cluster,
+  timeline: cluster.timeline.map((event) => ({ ...event, ageMs: event.ageMs + ms })),
+  members: cluster.members.map((member) => ({
+    ...member,
+    downMs: member.downMs === null ? null : member.downMs + ms,
+  })),
+});
+
+/**
+ * Samples the cluster while the tab is visible. `isLive` says whether samples still arrive, and
+ * `knownAt` is when a member last reported its state.
+ */
 function useCluster() {
   const [state, setState] = useState({ samples: [] });
   const poll = async () => {
     try {
       if (document.hidden) return;
       const cluster = await call("overview");
-      const time = Date.now() / 1000;
+      const receivedAt = Date.now();
+      const time = receivedAt / 1000;
       const recent = (sample) => sample.time > time - CHART_SECONDS;
       setState(({ samples }) => ({
         cluster,
+        receivedAt,
         samples: [...samples.filter(recent), { time, ...cluster.load }],
       }));
     } catch (error) {
-      setState((old) => ({ ...old, error }));
+      // A sample without values leaves a gap in the charts.
+      setState((old) => ({
+        ...old,
+        error,
+        samples: old.error ? old.samples : [...old.samples, { time: Date.now() / 1000 }],
+      }));
     } finally {
       setTimeout(poll, SAMPLE_INTERVAL_MS);
     }
   };
   useEffect(() => void poll(), []);
-  return state;
+
+  const { cluster, receivedAt, error } = state;
+  const { ageMs, isOld } = useAge(receivedAt);
+  if (!cluster) return state;
+  return {
+    ...state,
+    cluster: withAge(cluster, ageMs),
+    isLive: !error && !isOld,
+    knownAt: receivedAt - (cluster.lastKnown?.ageMs ?? 0),
+  };
 }
 
 function useRoute() {
@@ -96,9 +125,9 @@ function Boundary({ children }) {
 }
 
 /** Shows whether keys can be changed, which depends on both `--write` and the cluster. */
-function Mode({ cluster: { writable, alarms, leader, isStale } }) {
+function Mode({ cluster: { writable, alarms, leader, isStale, lastKnown } }) {
   if (!writable) return html`<${Badge}>Read-only console<//>`;
-  if (!leader || isStale || alarms.includes("CORRUPT"))
+  if (!leader || isStale || lastKnown || alarms.includes("CORRUPT"))
     return html`<${Badge} tone="critical">Writes unavailable<//>`;
   if (alarms.includes("NOSPACE")) return html`<${Badge} tone="critical">Deletes only<//>`;
   return html`<${Badge} tone="warning">Editing enabled<//>`;
@@ -117,8 +146,14 @@ function Trouble({ cluster: { findings, isStale } }) {
   </div>`;
 }
 
+const NotLive = ({ knownAt }) =>
+  html`<div class="notice warning pinned" role="status">
+    ${`Not live. The last known state is from ${timeAt(knownAt)}, ${ago(Date.now() - knownAt)}.`}
+  </div>`;
+
 function App() {
-  const { cluster, samples, error } = useCluster();
+  const { cluster, samples, error, isLive, knownAt } = useCluster();
+  const isOld = cluster && (!isLive || Boolean(cluster.lastKnown));
   const [page, parameters] = useRoute();
   const [title, Page] = PAGES[page];
   document.title = `${title} · oxetcd console`;
@@ -137,14 +172,16 @@ function App() {
         Switch theme<kbd aria-hidden="true">t</kbd>
       </button>
     </aside>
-    <main class=${error ? "stale" : ""}>
+    <main class=${isOld ? "stale" : ""}>
       <header>
         <h1 class="grow">${title}</h1>
         ${cluster?.id && html`<span class="muted">Cluster ${cluster.id}</span>`}
-        ${cluster && html`<${Mode} cluster=${cluster} />`}
+        ${cluster && html`<span class="muted time">Updated ${timeAt(knownAt)}</span>`}
+        ${isLive && html`<${Mode} cluster=${cluster} />`}
       </header>
+      ${isOld && html`<${NotLive} knownAt=${knownAt} />`}
       <${Failure} error=${error} />
-      ${cluster && page !== "overview" && html`<${Trouble} cluster=${cluster} />`}
+      ${isLive && page !== "overview" && html`<${Trouble} cluster=${cluster} />`}
       ${
         cluster
           ? html`<${Boundary} key=${page}><${Page} ...${{ cluster, samples, parameters }} /><//>`

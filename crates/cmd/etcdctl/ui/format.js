@@ -67,10 +67,13 @@ export function duration(seconds) {
 
 export const ago = (ms) => `${duration(Math.round(ms / 1000))} ago`;
 
-/** Returns the local time `ms` before now, with the date unless it is today. */
-export function timeBefore(ms) {
-  const time = new Date(Date.now() - ms);
+/** Returns the local time `ms` before now, without seconds. */
+export const timeBefore = (ms) => timeAt(Date.now() - ms).slice(0, -3);
+
+/** Returns a Unix time in milliseconds as local time, with the date unless it is today. */
+export function timeAt(ms) {
+  const time = new Date(ms);
   const isToday = time.toDateString() === new Date().toDateString();
-  const clock = time.toTimeString().slice(0, 5);
+  const clock = time.toTimeString().slice(0, 8);
   return isToday ? clock : `${time.toLocaleDateString()} ${clock}`;
 }

@@ -1,10 +1,10 @@
 // The Keys page: a tree or search results on the left, and the selected key or prefix on the right.
-import { stream, useCall, usePages, useTask } from "./api.js";
+import { stream, useAge, useCall, usePages, useTask } from "./api.js";
 import { Delete, Edit, Export, Import, editableText } from "./dialogs.js";
-import { count, parseKey, plural, showKey, size } from "./format.js";
+import { count, parseKey, plural, showKey, size, timeAt } from "./format.js";
 import { Hidden, History, Value } from "./value.js";
 import { html, useEffect, useState } from "./vendor/libraries.js";
-import { Badge, Choice, Empty, Failure, Loaded, More, Table, link } from "./widgets.js";
+import { Badge, Choice, Empty, Failure, Loaded, More, ReadAt, Table, link } from "./widgets.js";
 
 const EVENTS_MAX = 100;
 const SEARCH_MATCHES = 100;
@@ -37,10 +37,11 @@ function Node({ item: { name, keys }, parent, view }) {
   </li>`;
 }
 
-function Branch({ prefix, view }) {
+function Branch({ prefix, view, isRoot }) {
   const pages = usePages("children", { prefix }, view);
   const parent = atob(prefix).endsWith("/") ? prefix : "";
-  return html` <ul>
+  return html` ${isRoot && html`<${ReadAt} time=${pages.time} />`}
+    <ul>
       ${pages.items.map((item) => html`<${Node} key=${item.name} ...${{ item, parent, view }} />`)}
     </ul>
     <${More} pages=${pages} empty="There are no keys here." />`;
@@ -52,7 +53,8 @@ function Matches({ prefix, text, view }) {
     { prefix, text: parseKey(text) },
     { minimum: SEARCH_MATCHES, version: view.version },
   );
-  return html` <ul>
+  return html` <${ReadAt} time=${pages.time} />
+    <ul>
       ${pages.items.map((item) => html`<${Node} key=${item.name} ...${{ item, view }} />`)}
     </ul>
     ${
@@ -84,18 +86,21 @@ function onTreeKey(event) {
 }
 
 function Watch({ name, isPrefix, view }) {
-  const [{ events, total }, setFeed] = useState({ events: [] });
+  const [{ events, total, time }, setFeed] = useState({ events: [] });
   const [isOn, setOn] = useState(!isPrefix);
   const [attempt, setAttempt] = useState(0);
   const { error } = useTask(
     async (signal) => {
       if (!isOn) return;
+      setFeed({ events: [] });
+
       let feed = { events: [], total: 0 };
       for await (const batch of stream("watch", { key: name, isPrefix }, signal)) {
         if (batch.error) throw new Error(`The watch ended: ${batch.error}`);
         feed = {
           events: [...batch.events, ...feed.events].slice(0, EVENTS_MAX),
           total: feed.total + batch.count,
+          time: Date.now(),
         };
         setFeed(feed);
       }
@@ -112,16 +117,23 @@ function Watch({ name, isPrefix, view }) {
     ">Revision": (event) => event.revision,
     ">Size": (event) => (event.isDelete ? null : size(event.size)),
   };
+
+  const { isOld } = useAge(time);
+  const silence = isOn &&
+    isOld && {
+      message: `The watch has not responded since ${timeAt(time)}. Changes may be missing.`,
+    };
+  const failure = error ?? silence;
   const status = total === undefined ? "Connecting…" : `Watching: ${plural(total, "event")}`;
   return html` <div class="toolbar">
-      <span class="muted grow">${isOn && !error && status}</span>
+      <span class="muted grow">${isOn && !failure && status}</span>
       <button onClick=${() => setOn(!isOn)}>${isOn ? "Stop watching" : "Watch changes"}</button>
     </div>
-    <${Failure} error=${error} retry=${() => setAttempt(attempt + 1)} />
+    <${Failure} error=${failure} retry=${() => setAttempt(attempt + 1)} />
     <${Table}
       rows=${events}
       columns=${columns}
-      empty=${isOn ? !error && "Changes appear here as they happen." : "Select a key to see its value, or watch the changes under this prefix."}
+      empty=${isOn ? !failure && "Changes appear here as they happen." : "Select a key to see its value, or watch the changes under this prefix."}
     />`;
 }
 
@@ -151,6 +163,7 @@ function KeyPanel({ name, revision, view }) {
   };
   return html` <header>
       <h2 class="key grow">${showKey(name)}</h2>
+      <${ReadAt} time=${current.time} />
       ${reveal && html`<button onClick=${() => setReveal(false)}>Hide</button>`}
       ${
         kv &&
@@ -253,7 +266,7 @@ export function Keys({
             onInput=${({ target }) => target.value || setSearch("")}
           />
           <div class="tree">
-            ${search ? html`<${Matches} prefix=${root} text=${search} view=${view} />` : html`<${Branch} prefix=${root} view=${view} />`}
+            ${search ? html`<${Matches} prefix=${root} text=${search} view=${view} />` : html`<${Branch} isRoot prefix=${root} view=${view} />`}
           </div>
         </div>
       </section>

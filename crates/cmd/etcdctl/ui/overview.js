@@ -127,7 +127,7 @@ function FullCheck({ findings, time }) {
 
 export function Overview({ cluster, samples }) {
   const doctor = useAction(runFullCheck);
-  const column = (name) => samples.map((sample) => sample[name]);
+  const column = (name) => samples.map((sample) => sample[name] ?? null);
   const chart = (format, series) =>
     cluster.members.some((member) => member.hasMetrics)
       ? html`<${Chart} times=${column("time")} ...${{ format, series }} />`

@@ -2,7 +2,18 @@
 import { useCall } from "./api.js";
 import { count, duration, fromText, plural, showKey, size } from "./format.js";
 import { html } from "./vendor/libraries.js";
-import { Badge, Bar, Card, Empty, Failure, KeyLink, Loaded, Table, link } from "./widgets.js";
+import {
+  Badge,
+  Bar,
+  Card,
+  Empty,
+  Failure,
+  KeyLink,
+  Loaded,
+  ReadAt,
+  Table,
+  link,
+} from "./widgets.js";
 
 const isPrefix = (name) => atob(name).endsWith("/");
 
@@ -26,6 +37,7 @@ function Storage({ prefix }) {
     ">History": (row) => size(row.historyBytes),
   };
   const actions = html` ${prefix && html`<a href=${link("usage", { prefix: parent })}>Up one level</a>`}
+    <${ReadAt} time=${sizes.time} />
     <button onClick=${sizes.reload}>Refresh</button>`;
   return html` <${Card}
     title="Storage by prefix"

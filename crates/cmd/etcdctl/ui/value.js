@@ -1,5 +1,5 @@
 // Shows a value as YAML, JSON, text or hex, and the differences between its revisions.
-import { usePages, useTask } from "./api.js";
+import { loadJson, usePages, useTask } from "./api.js";
 import { hexDump, size, toBytes, toText } from "./format.js";
 import { decodeKubernetes, isKubernetes } from "./kubernetes.js";
 import { html, parseYaml, structuredPatch, toYaml, useMemo, useState } from "./vendor/libraries.js";
@@ -37,7 +37,7 @@ async function describe(value) {
   const [text, Hex] = [toText(bytes), () => hexDump(bytes)];
   const yaml = (object) => toYaml(object, { lineWidth: 0, compat: "yaml-1.1" });
   if (isKubernetes(bytes)) {
-    schema ??= await (await fetch("vendor/kubernetes.json")).json();
+    schema ??= await loadJson("vendor/kubernetes.json");
     try {
       const object = decodeKubernetes(schema, bytes);
       // Like kubectl, the YAML view omits the field ownership records.

@@ -1,5 +1,5 @@
 // Components that several pages use. Preact inserts all data as text, never as HTML.
-import { showKey } from "./format.js";
+import { showKey, timeAt } from "./format.js";
 import { html, uPlot, useLayoutEffect, useRef } from "./vendor/libraries.js";
 
 export const link = (page, parameters) => `#/${page}?${new URLSearchParams(parameters)}`;
@@ -13,6 +13,10 @@ export const Badge = ({ tone = "", children }) =>
   html`<span class="badge ${tone}">${children}</span>`;
 
 export const Empty = ({ children }) => html`<p class="empty">${children}</p>`;
+
+/** Shows the time of data that does not refresh by itself. */
+export const ReadAt = ({ time }) =>
+  time && html`<span class="muted time">Read at ${timeAt(time)}</span>`;
 
 export const Failure = ({ error, retry }) =>
   error &&

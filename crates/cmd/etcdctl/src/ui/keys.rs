@@ -311,7 +311,8 @@ async fn next_response(watch: &mut client::Watch) -> Result<WatchResponse, clien
     }
 }
 
-/// Streams the changes of a key or prefix, newest first in each update, without values.
+/// Streams the changes of a key or prefix, newest first in each update, without values. An
+/// empty update shows that the member still responds.
 pub async fn watch(
     console: &Console,
     key: &[u8],
@@ -334,7 +335,12 @@ pub async fn watch(
 }
 
 async fn next_update(watch: &mut client::Watch) -> Result<Value, client::Error> {
-    let mut events = watch.next_events().await?;
+    let response = next_response(watch).await?;
+    if response.compact_revision > 0 {
+        return Err(client::Error::from_server_error(&api::Error::Compacted));
+    }
+
+    let mut events = response.events;
     let mut count = events.len();
 
     let deadline = tokio::time::Instant::now() + WATCH_INTERVAL;

@@ -137,6 +137,52 @@ test("the overview follows a dead member, a lost quorum and a dead cluster", asy
   cluster.members[2].process.kill("SIGKILL");
   await go("overview");
   await see("no endpoint is reachable", "Problems");
+  await see("Not live. The last known state is from");
+  await see(/^m3$/, "Members");
+  await see(/^\d+$/, "Members");
+  await go("timeline");
+  await see("m3 started", "Events");
+});
+
+test("nothing is shown as live while etcdctl is stopped", async () => {
+  const { child, ctl, url, page, see } = await setUp({ k: "v" });
+  const leaderColor = () =>
+    page.getByText("leader", { exact: true }).evaluate((badge) => getComputedStyle(badge).color);
+  const green = await leaderColor();
+
+  const keys = await openPage(url);
+  await keys.openKey("k");
+  await keys.press("Watch");
+  await keys.see("Watching: 0 events");
+  await keys.see("Read at", "Selection");
+  await keys.press("Edit");
+
+  child.kill("SIGSTOP");
+  await keys.press("Save");
+  await see("Not live.");
+  await see("etcdctl does not respond");
+  await see(/^m1$/, "Members");
+  assert.notEqual(await leaderColor(), green);
+  await keys.see("The write may have been applied");
+  await keys.see("The watch has not responded");
+
+  child.kill("SIGCONT");
+  await page.getByText("Not live.").waitFor({ state: "detached" });
+  ctl("put", "k", "again");
+  await keys.see("Watching:");
+});
+
+test("an idle watch is live only while its member responds", async () => {
+  const { members, ctl, see, press, go } = await setUp();
+  await go("keys");
+  await press("Watch changes");
+  await see("Watching: 0 events");
+
+  members[0].process.kill("SIGSTOP");
+  await see("The watch has not responded");
+  members[0].process.kill("SIGCONT");
+  ctl("put", "k", "v");
+  await see("Watching: 1 event");
 });
 
 test("a healthy cluster behind a port-forward is shown as healthy", async () => {
