@@ -18,6 +18,10 @@ import { Badge, Empty, Failure } from "./widgets.js";
 
 const SAMPLE_INTERVAL_MS = 2000;
 const CHART_SECONDS = 300;
+const UNKNOWN_AVAILABILITY = {
+  text: "It is unknown whether clients can read and write.",
+  tone: "warning",
+};
 const PAGES = {
   overview: ["Overview", Overview],
   keys: ["Keys", Keys],
@@ -133,16 +137,21 @@ function Mode({ cluster: { writable, alarms, leader, isStale, lastKnown } }) {
   return html`<${Badge} tone="warning">Editing enabled<//>`;
 }
 
-/** Points from the other pages to a critical problem on the overview. */
-function Trouble({ cluster: { findings, isStale } }) {
-  const critical = findings.filter((finding) => finding.severity === "critical");
-  if (!isStale && critical.length === 0) return null;
+/** Says whether clients can read and write. Outside the overview, it shows only trouble. */
+function Availability({ cluster: { availability, findings, isStale }, isLive, isOverview }) {
+  const { text, tone } = isLive ? availability : UNKNOWN_AVAILABILITY;
+  if (isOverview) return html`<p class="notice availability ${tone}" role="status">${text}</p>`;
 
-  const text = isStale
-    ? "No endpoint has a leader. Writes fail, and the data shown here may be out of date."
-    : `The cluster has ${plural(critical.length, "critical problem")}.`;
+  const critical = findings.filter((finding) => finding.severity === "critical");
+  const isTrouble = tone === "critical" || isStale || critical.length > 0;
+  if (!isLive || !isTrouble) return null;
+
+  const sentences = [text];
+  if (isStale) sentences.push("The data shown here may be out of date.");
+  if (critical.length > 0)
+    sentences.push(`The cluster has ${plural(critical.length, "critical problem")}.`);
   return html`<div class="notice critical" role="alert">
-    <span>${text}</span><a href="#/overview">See the cause and the fix</a>
+    <span>${sentences.join(" ")}</span><a href="#/overview">See the cause and the fix</a>
   </div>`;
 }
 
@@ -179,9 +188,9 @@ function App() {
         ${cluster && html`<span class="muted time">Updated ${timeAt(knownAt)}</span>`}
         ${isLive && html`<${Mode} cluster=${cluster} />`}
       </header>
+      ${cluster && html`<${Availability} ...${{ cluster, isLive }} isOverview=${page === "overview"} />`}
       ${isOld && html`<${NotLive} knownAt=${knownAt} />`}
       <${Failure} error=${error} />
-      ${isLive && page !== "overview" && html`<${Trouble} cluster=${cluster} />`}
       ${
         cluster
           ? html`<${Boundary} key=${page}><${Page} ...${{ cluster, samples, parameters }} /><//>`

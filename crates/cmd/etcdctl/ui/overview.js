@@ -16,12 +16,13 @@ const Tile = ({ label, value, tone = "", children }) =>
     <div class="muted">${children}</div>
   </section>`;
 
-function Tolerance({ cluster: { leader, voters, healthyVoters } }) {
+function Tolerance({ cluster: { leader, voters, healthyVoters, members } }) {
+  const hasStall = members.some((member) => member.isStalled);
   const spare = healthyVoters - (Math.floor(voters / 2) + 1);
 
   let value = `Can lose ${spare}`;
   let tone = spare > 0 ? "good" : "warning";
-  if (spare < 0 && !leader && voters > 0) {
+  if (spare < 0 && (!leader || hasStall) && voters > 0) {
     value = "No quorum";
     tone = "critical";
   } else if (spare < 0) {
@@ -86,8 +87,8 @@ const ROLE_TONES = {
 };
 const MEMBER_COLUMNS = {
   Member: ({ name, id }) => html`<b title=${`ID ${id}`}>${name}</b>`,
-  Role: ({ role, condition, downMs }) =>
-    html`<${Badge} tone=${ROLE_TONES[role]}>${condition}<//
+  Role: ({ role, condition, downMs, isStalled }) =>
+    html`<${Badge} tone=${isStalled ? "critical" : ROLE_TONES[role]}>${condition}<//
       >${downMs !== null && html`<span class="muted"> since ${timeBefore(downMs)}</span>`}`,
   Endpoint: ({ endpoint, isRelayed }) =>
     html`<code>${endpoint}</code>${isRelayed && html`<span class="muted"> (relayed)</span>`}`,
@@ -161,7 +162,7 @@ export function Overview({ cluster, samples }) {
     /><//>
     <div class="columns">
       <${Card} title="Requests" note="per second, all members"
-        >${chart(count, { Reads: column("reads"), Writes: column("writes"), Transactions: column("txns") })}<//
+        >${chart(count, { Reads: column("reads"), Writes: column("writes"), Transactions: column("txns"), Failed: column("failed") })}<//
       >
       <${Card} title="Latency" note="p99, slowest member"
         >${chart(duration, { Requests: column("requestP99"), "WAL fsync": column("fsyncP99") })}<//

@@ -121,7 +121,8 @@ export function Dialog({ title, submit, action, onClose, children }) {
   </dialog>`;
 }
 
-const COLORS = ["#d9662e", "#3d8bdb", "#2fa37c"];
+/** Colors of the series, in order. Only the fourth, for failed requests, is close to red. */
+const COLORS = ["#9a7bdc", "#3d8bdb", "#2fa37c", "#e5384b"];
 
 /** A line chart. `series` maps each label to one value per entry of `times`, in Unix seconds. */
 export function Chart({ times, series, format }) {

@@ -112,6 +112,7 @@ test("the overview follows a dead member, a lost quorum and a dead cluster", asy
   const ui = await startConsole(onlyFirst(cluster), "--write");
   const { page, see, press, go, openKey } = await openPage(ui.url);
   await see("Can lose 1", "Fault tolerance");
+  await see("Clients can read and write.");
   await see("Continuous backup");
   await see("of 2.15 GB quota");
   await see(/^[\d.]+$/, "Requests");
@@ -144,6 +145,30 @@ test("the overview follows a dead member, a lost quorum and a dead cluster", asy
   await see("m3 started", "Events");
 });
 
+/** Responds to all further API requests of `page` with the overview `json`. */
+const serveSample = (page, json) => page.route("**/api", (route) => route.fulfill({ json }));
+
+test("a stalled quorum and failed requests are shown as such", async () => {
+  const { api, page, see, go } = await setUp();
+  const sample = await api("overview");
+  await serveSample(page, {
+    ...sample,
+    availability: { text: "Clients cannot write.", tone: "critical" },
+    isStale: true,
+    healthyVoters: 0,
+    members: [{ ...sample.members[0], isStalled: true, condition: "leader, stalled" }],
+    load: { failed: 123 },
+  });
+
+  await see("Clients cannot write.");
+  await see("Writes unavailable");
+  await see("No quorum", "Fault tolerance");
+  await page.locator(".badge.critical", { hasText: "leader, stalled" }).waitFor();
+  await page.locator(".u-series", { hasText: /Failed.*123/ }).waitFor();
+  await go("timeline");
+  await see("See the cause and the fix");
+});
+
 test("nothing is shown as live while etcdctl is stopped", async () => {
   const { child, ctl, url, page, see } = await setUp({ k: "v" });
   const leaderColor = () =>
@@ -160,6 +185,7 @@ test("nothing is shown as live while etcdctl is stopped", async () => {
   child.kill("SIGSTOP");
   await keys.press("Save");
   await see("Not live.");
+  await see("It is unknown whether clients can read and write.");
   await see("etcdctl does not respond");
   await see(/^m1$/, "Members");
   assert.notEqual(await leaderColor(), green);
