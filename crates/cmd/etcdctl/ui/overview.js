@@ -3,7 +3,7 @@ import { call, useAction } from "./api.js";
 import { count, duration, plural, size, timeBefore } from "./format.js";
 import { Events } from "./timeline.js";
 import { html } from "./vendor/libraries.js";
-import { Badge, Bar, Card, Chart, Empty, Failure, Table } from "./widgets.js";
+import { Badge, Bar, Card, Chart, Command, Empty, Failure, Table } from "./widgets.js";
 
 const RECENT_EVENTS = 5;
 
@@ -99,15 +99,30 @@ const MEMBER_COLUMNS = {
   ">In use": ({ status }) => status && size(status.sizeInUse),
 };
 
+/** Shows `remedy` with its `commands`, which are substrings of it in order, as code. */
+function Remedy({ remedy, commands }) {
+  const parts = [];
+  let rest = remedy;
+  for (const command of commands) {
+    const start = rest.indexOf(command);
+    if (start < 0) continue;
+
+    parts.push(rest.slice(0, start), html`<${Command} key=${command} text=${command} />`);
+    // A command has a line of its own, which replaces the punctuation after it.
+    rest = rest.slice(start + command.length).replace(/^[\s,;.]+/, "");
+  }
+  return html`<div class="muted">Fix: ${parts}${rest}</div>`;
+}
+
 function Findings({ findings }) {
   if (findings.length === 0) return html`<${Empty}>No further problems found.<//>`;
   return findings.map(
-    ({ severity, member, problem, remedy }) =>
+    ({ severity, member, problem, remedy, commands }) =>
       html` <div class="finding">
         <${Badge} tone=${severity}>${severity}<//>
         <div>
           ${member && html`<b>${`${member}: `}</b>`}${problem}
-          <div class="muted">Fix: ${remedy}</div>
+          <${Remedy} remedy=${remedy} commands=${commands} />
         </div>
       </div>`,
   );

@@ -1,6 +1,6 @@
 // Components that several pages use. Preact inserts all data as text, never as HTML.
 import { showKey, timeAt } from "./format.js";
-import { html, uPlot, useLayoutEffect, useRef } from "./vendor/libraries.js";
+import { html, uPlot, useLayoutEffect, useRef, useState } from "./vendor/libraries.js";
 
 export const link = (page, parameters) => `#/${page}?${new URLSearchParams(parameters)}`;
 
@@ -17,6 +17,27 @@ export const Empty = ({ children }) => html`<p class="empty">${children}</p>`;
 /** Shows the time of data that does not refresh by itself. */
 export const ReadAt = ({ time }) =>
   time && html`<span class="muted time">Read at ${timeAt(time)}</span>`;
+
+/** A shell command with a button that copies it. */
+export function Command({ text }) {
+  const code = useRef();
+  const [result, setResult] = useState();
+  const copy = async () => {
+    try {
+      await navigator.clipboard.writeText(text);
+      setResult("Copied");
+    } catch {
+      // The clipboard API needs a secure context and a permission. Copying a selection does not.
+      getSelection().selectAllChildren(code.current);
+      setResult(document.execCommand("copy") ? "Copied" : "Press Ctrl-C");
+    }
+  };
+
+  return html`<div class="command">
+    <code ref=${code}>${text}</code>
+    <button onClick=${copy} onBlur=${() => setResult()}>${result ?? "Copy"}</button>
+  </div>`;
+}
 
 export const Failure = ({ error, retry }) =>
   error &&

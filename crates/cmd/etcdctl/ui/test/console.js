@@ -169,6 +169,28 @@ test("a stalled quorum and failed requests are shown as such", async () => {
   await see("See the cause and the fix");
 });
 
+test("fix commands can be copied, also without the clipboard API", async () => {
+  const { api, page, see } = await setUp();
+  const commands = ["etcdctl defrag --cluster", "etcdctl alarm disarm"];
+  const remedy = `run ${commands[0]}, and then ${commands[1]}`;
+  const findings = [{ severity: "critical", problem: "the quota is full", remedy, commands }];
+  await serveSample(page, { ...(await api("overview")), findings });
+  await see("the quota is full", "Problems");
+
+  await page.context().grantPermissions(["clipboard-read", "clipboard-write"]);
+  const clipboard = await page.evaluateHandle(() => navigator.clipboard);
+  const copy = async (command) => {
+    const row = page.locator(".command", { hasText: command });
+    await row.getByRole("button").click();
+    await row.getByText("Copied").waitFor();
+    assert.equal(await clipboard.evaluate((clipboard) => clipboard.readText()), command);
+  };
+
+  await copy(commands[0]);
+  await page.evaluate(() => delete Navigator.prototype.clipboard);
+  await copy(commands[1]);
+});
+
 test("nothing is shown as live while etcdctl is stopped", async () => {
   const { child, ctl, url, page, see } = await setUp({ k: "v" });
   const leaderColor = () =>
