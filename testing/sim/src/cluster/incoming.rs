@@ -145,6 +145,8 @@ impl World {
                 self.finish_transfer(id, transfer.message);
             }
             Ok(()) => {
+                self.process(id).transfer_steps += 1;
+
                 let pause = self.rng.below(STEP_US);
                 self.queue.schedule(pause, Event::Transfer(id, incarnation, transfer));
             }

@@ -273,13 +273,15 @@ impl World {
 
     /// Returns whether no request is pending and every member has applied the whole history, so
     /// that no acknowledged write is lost. Compactions must have finished too, because HashKV can
-    /// depend on their progress.
+    /// depend on their progress. No member may still count as stalled.
     fn is_converged(&self) -> bool {
         let last = self.history.last_index();
         let is_caught_up = |id: u64| {
             let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
             process.is_some_and(|process| {
-                process.visible.index() == LogIndex(last) && !process.member.is_compacting()
+                process.visible.index() == LogIndex(last)
+                    && !process.member.is_compacting()
+                    && process.member.stalls().is_empty()
             })
         };
 
@@ -294,11 +296,12 @@ impl World {
         let state = |node: &super::node::Node| match &node.process {
             None => format!("{:x} is down", node.id),
             Some(process) => format!(
-                "{:x} is at {}, leader {:x}, {} inputs",
+                "{:x} is at {}, leader {:x}, {} inputs, stalls {:x?}",
                 node.id,
                 process.visible.index(),
                 process.member.leader(),
-                process.inbox.len()
+                process.inbox.len(),
+                process.member.stalls()
             ),
         };
 

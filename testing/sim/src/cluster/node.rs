@@ -25,8 +25,8 @@ use disk::{SimDisk, SimOptions};
 use member::fair::{Class, Flow};
 use member::limits::{Limiter, Permit};
 use member::{
-    ApplyJob, BootConfig, Config, Fatal, FlushJob, InitialCluster, InitialMember, JobKind, Member,
-    Output, Policy, Tuning, WalTask, WalWriter,
+    Action, ApplyJob, BootConfig, Config, Fatal, FlushJob, InitialCluster, InitialMember,
+    IoProgress, JobKind, Member, Output, PRIORITY_PAUSE_MS, Policy, Tuning, WalTask, WalWriter,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -92,6 +92,8 @@ pub struct Process {
     /// Tasks waiting for the WAL writer to become idle.
     pub queued_wal_tasks: Vec<WalTask>,
     pub is_writing_wal: bool,
+    /// Time at which the latest WAL write began.
+    pub wal_started_us: u64,
     /// The job that the apply thread is working on.
     pub apply_job: Option<Box<ApplyJob>>,
     pub tokens: TokenChecker,
@@ -101,6 +103,10 @@ pub struct Process {
     pub flush_job: Option<Box<FlushJob>>,
     /// The kind of the backend job in progress.
     pub job_kind: Option<JobKind>,
+    /// Time at which the latest backend job began.
+    pub job_started_us: u64,
+    /// Number of steps that this process has taken in receiving database snapshots.
+    pub transfer_steps: u64,
     /// Database snapshots being streamed to clients.
     pub db_snapshots: Vec<DbSnapshotTransfer>,
     pub readers: Readers,
@@ -118,6 +124,10 @@ pub struct Process {
     /// The transfers that the latest step has started because of priorities.
     pub priority_transfers: Vec<PriorityTransfer>,
     pub step_down: Option<StepDown>,
+    /// Number of times that the member has stepped down because a quorum was stalled.
+    pub stall_step_downs: u64,
+    /// Time on the machine's clock until which the latest of those suspends the member's priority.
+    pub priority_paused_until_ms: u64,
     is_shutting_down: bool,
 }
 
@@ -143,6 +153,8 @@ pub struct Node {
     pub paused_until_us: u64,
     /// The slow-disk fault as (maximum extra sync latency, end time), in microseconds.
     pub slow_disk: (u64, u64),
+    /// Whether the member has ever found its own storage stalled.
+    pub has_stalled: bool,
     /// Whether a disk fault has been injected and may trigger.
     pub is_disk_fault_armed: bool,
     /// A full-disk fault to inject when the next flush starts writing, as (free bytes, duration in
@@ -203,6 +215,7 @@ impl Node {
             incarnation: 0,
             paused_until_us: 0,
             slow_disk: (0, 0),
+            has_stalled: false,
             is_disk_fault_armed: false,
             pending_full_disk: None,
             has_injected_corruption: false,
@@ -265,12 +278,15 @@ impl Node {
             busy: false,
             queued_wal_tasks: Vec::new(),
             is_writing_wal: false,
+            wal_started_us: 0,
             apply_job: None,
             tokens: TokenChecker::new(),
             limiter: tenants::limiter(),
             permits: BTreeMap::new(),
             flush_job: None,
             job_kind: None,
+            job_started_us: 0,
+            transfer_steps: 0,
             db_snapshots: Vec::new(),
             readers: Readers::default(),
             receiver: super::incoming::receiver(&self.disk),
@@ -281,6 +297,8 @@ impl Node {
             stepped_ms: 0,
             priority_transfers: Vec::new(),
             step_down: None,
+            stall_step_downs: 0,
+            priority_paused_until_ms: 0,
             is_shutting_down: false,
         });
 
@@ -427,19 +445,50 @@ impl Process {
         self.member.raft().basic_status().hard_state.commit > self.visible.index()
     }
 
+    /// Returns the state of the unfinished I/O. A backend job counts as one disk operation.
+    pub fn io_progress(&self, now_us: u64) -> IoProgress {
+        let wal_us = if self.is_writing_wal { now_us - self.wal_started_us } else { 0 };
+        let job_us = if self.job_kind.is_some() { now_us - self.job_started_us } else { 0 };
+        IoProgress { bulk_received: self.transfer_steps, disk_wait_ms: wal_us.max(job_us) / 1000 }
+    }
+
     /// Handles all queued inputs and runs the member until it needs further input.
     ///
     /// # Errors
     /// Fails if the disk failed or the state is corrupt.
-    pub fn step(&mut self, now_ms: u64, active: BTreeMap<u64, u64>) -> Result<Effects, Fatal> {
+    pub fn step(
+        &mut self,
+        now_ms: u64,
+        active: BTreeMap<u64, u64>,
+        io: IoProgress,
+    ) -> Result<Effects, Fatal> {
         let peers = active.into_iter().map(|(id, since)| (MemberId(id), since)).collect();
         self.member.handle(now_ms, Input::ActivePeers(peers))?;
+        self.member.handle(now_ms, Input::Io(io))?;
         while let Some(input) = self.inbox.pop_front() {
             self.handle(now_ms, input)?;
         }
 
         self.stepped_ms = now_ms;
-        self.member.step(now_ms)
+        let effects = self.member.step(now_ms)?;
+        if self.member.raft().leader() == MemberId::NONE {
+            self.note_step_down(now_ms);
+        }
+        Ok(effects)
+    }
+
+    /// Records whether the member has just stepped down because a quorum was stalled.
+    fn note_step_down(&mut self, now_ms: u64) {
+        let count = self.member.stats().counters.actions.get(Action::StepDown);
+        if count == self.stall_step_downs {
+            return;
+        }
+
+        let term = self.member.raft().basic_status().hard_state.term;
+        let until_ms = now_ms + PRIORITY_PAUSE_MS;
+        self.stall_step_downs = count;
+        self.priority_paused_until_ms = until_ms;
+        self.step_down = Some(StepDown { term, until_ms });
     }
 
     /// Passes an input to the member, and records what the checks of leader priority need.

@@ -9,7 +9,7 @@ use super::world::{Event, World};
 use api::raft::{Message, MessageType};
 use api::{MemberId, Term};
 use disk::Crash;
-use member::{InitialMember, Request};
+use member::{InitialMember, Request, Stall};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The priority of the preferred member.
@@ -219,7 +219,7 @@ impl World {
             && step_down.term < transfer.term
             && target.clock_ms(self.queue.now_us()) < step_down.until_ms
         {
-            return Err("undoes a transfer for a shutdown or a bad disk".into());
+            return Err("undoes a transfer for a shutdown or a bad disk, or a step-down".into());
         }
         Ok(())
     }
@@ -280,6 +280,7 @@ impl World {
         let is_entitled = is_voter
             && self.is_network_reliable()
             && !self.may_distrust_disk(&self.nodes[&id])
+            && !self.is_recovering_from_stall(&self.nodes[&id])
             && !self.may_be_pinned(&self.nodes[&leader])
             && !self.may_back_off(&self.nodes[&leader]);
         if !is_entitled {
@@ -333,6 +334,15 @@ impl World {
 
         (had_cause && is_recent(self.liveness_since_us))
             || self.priority_checker.stalled_us.is_some_and(is_recent)
+    }
+
+    /// Returns whether the member has stepped down a short time ago, or still waits for proposals
+    /// that were lost.
+    fn is_recovering_from_stall(&self, node: &Node) -> bool {
+        node.process.as_ref().is_some_and(|process| {
+            node.clock_ms(self.queue.now_us()) < process.priority_paused_until_ms
+                || process.member.stall() == Some(Stall::Proposals)
+        })
     }
 
     /// Returns whether an operator may have chosen `leader`, and its predecessor is a member that

@@ -26,7 +26,8 @@ use api::raft::{Message, MessageType};
 use api::{LogIndex, MemberId};
 use disk::Crash;
 use member::{
-    ApplyJob, Call, Fatal, FlushDone, ForwardAttempt, JobKind, Output, Principal, Request, WalTask,
+    ApplyJob, Call, Fatal, FlushDone, ForwardAttempt, JobKind, Output, Principal, Request, Stall,
+    WalTask,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -416,8 +417,13 @@ impl World {
             return self.on_fatal_error(id, &Fatal::Io("simulated power loss".into()));
         }
 
-        match process.step(now_ms, active) {
+        let io = process.io_progress(now_us);
+        match process.step(now_ms, active, io) {
             Ok(effects) => {
+                let stall = process.member.stall();
+                node.has_stalled |=
+                    matches!(stall, Some(Stall::Wal | Stall::Backend | Stall::Apply));
+
                 process.busy = true;
                 self.report.steps_during_apply += u64::from(process.member.is_mid_apply());
 
@@ -681,6 +687,7 @@ impl World {
         }
 
         process.is_writing_wal = true;
+        process.wal_started_us = now_us;
         let synced = node.shadow.synced();
         let last = node.shadow.last();
         self.trace
@@ -927,6 +934,7 @@ impl World {
             return Err(format!("{id:x}: a flush started while another was pending"));
         }
         process.job_kind = Some(kind);
+        process.job_started_us = now_us;
 
         // Count a database snapshot install that starts right after a defragmentation ends, because
         // it probably had to wait for that defragmentation.

@@ -54,6 +54,7 @@ impl World {
             Err(api::Error::NotSupportedForLearner) if self.is_replica(node) => {
                 return Err("a replica refused a request as a learner".into());
             }
+            Err(api::Error::Unhealthy) if self.targets_stalled_member(pending) => return Ok(()),
             Err(e) if may_fail(kind, e, self.disk_may_fail(node)) => return Ok(()),
             Err(_) => return Err("unexpected error for this request".into()),
         };
@@ -87,6 +88,12 @@ impl World {
             | (CallKind::Downgrade, Response::Downgrade(_)) => Ok(()),
             _ => Err("the response type does not match the request".into()),
         }
+    }
+
+    /// Returns whether `pending` moves the leadership to a member that may have reported a stall.
+    fn targets_stalled_member(&self, pending: &PendingCall) -> bool {
+        let Request::MoveLeader(request) = &pending.request else { return false };
+        self.nodes.get(&request.target_id).is_none_or(|node| node.has_stalled)
     }
 
     /// Returns whether reads or writes on the member's disk may fail because of an injected fault.
