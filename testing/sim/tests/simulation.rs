@@ -65,6 +65,15 @@ fn hostile_tenant_harms_only_itself() {
 }
 
 #[test]
+fn clusters_report_hangs_and_tolerate_slowness() {
+    for seed in 0..5 {
+        if let Err(error) = cluster::hangs::run(seed, false) {
+            panic!("seed {seed} failed: {error}\nreplay: sim --hangs --seeds {seed} --verbose");
+        }
+    }
+}
+
+#[test]
 fn restores_are_right_or_refuse() {
     // These end a timeline, or claim one, in a term without a request.
     let idle_terms = [285, 444, 630];

@@ -352,6 +352,9 @@ impl World {
         if self.plan.tenants {
             self.on_tenant_response(id, &pending, &result)?;
         }
+        if let Some(writer) = self.writers.get_mut(&node) {
+            writer.on_response(&pending, &result, self.queue.now_us())?;
+        }
 
         let check_result = match self.rejected_at_admission(node, &pending, &result) {
             Ok(true) => Ok(()),

@@ -15,6 +15,7 @@
 //! | `replicas` | the rules of read replicas |
 //! | `priorities` | the rules of leader priority, and a preferred member that keeps failing |
 //! | `tenants` | a hostile tenant and an innocent one, with all features enabled |
+//! | `hangs` | disks and links that hang or are slow, and the checks of readiness |
 //! | `history` | the committed log and the model state after each entry |
 //! | `shadow_wal` | the expected contents of each member's WAL |
 //! | `checks` | safety invariants |
@@ -31,6 +32,7 @@ mod checks;
 mod clients;
 mod db_snapshots;
 mod faults;
+pub mod hangs;
 mod history;
 mod incoming;
 mod joiners;

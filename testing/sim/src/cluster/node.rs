@@ -365,7 +365,8 @@ impl Node {
     }
 
     fn member_config(&self, rng: &mut Rng, plan: &Plan) -> Config {
-        let has_autopilot = plan.self_healing || plan.self_managed || plan.tenants;
+        let has_autopilot =
+            plan.autopilot || plan.self_healing || plan.self_managed || plan.tenants;
         let autopilot = has_autopilot.then(|| member::Autopilot {
             min_history_ms: super::checks::upkeep::MIN_HISTORY_MS,
             remove_dead_after_ms: plan.self_managed.then_some(super::joiners::REMOVE_DEAD_AFTER_MS),

@@ -169,6 +169,10 @@ pub struct Plan {
     pub leader_fault: Option<LeaderFault>,
     /// Whether two tenants with limits replace the random clients. Enables autopilot and backups.
     pub tenants: bool,
+    /// Whether steady writers and hangs replace the random clients and faults.
+    pub hangs: bool,
+    /// Whether autopilot runs even if no other option needs it.
+    pub autopilot: bool,
 }
 
 impl Plan {
@@ -246,6 +250,8 @@ impl Plan {
             priorities: false,
             leader_fault: None,
             tenants: false,
+            hangs: false,
+            autopilot: false,
         };
 
         plan.draw_newer_options(&mut extra_rng);

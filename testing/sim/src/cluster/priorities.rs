@@ -330,7 +330,8 @@ impl World {
 
         // A pause or a clock jump makes a pending sync look slow.
         let causes = [Fault::SlowDisk, Fault::FullDisk, Fault::Pause, Fault::Jump];
-        let had_cause = causes.iter().any(|fault| self.plan.faults.contains(fault));
+        let had_cause =
+            self.plan.hangs || causes.iter().any(|fault| self.plan.faults.contains(fault));
 
         (had_cause && is_recent(self.liveness_since_us))
             || self.priority_checker.stalled_us.is_some_and(is_recent)

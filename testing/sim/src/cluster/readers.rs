@@ -91,6 +91,9 @@ impl World {
             return Err(format!("read for unknown request {call}"));
         };
         self.check_admitted(id, &pending)?;
+        if let Some(writer) = self.writers.get_mut(&id) {
+            writer.on_ready(pending.sent_us, self.queue.now_us());
+        }
 
         // Skip the quorum check after a membership change, because the leader's current voter set
         // is not known here.

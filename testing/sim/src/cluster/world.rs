@@ -7,6 +7,7 @@ use super::checks::read_index::Confirmations;
 use super::checks::writes::is_ambiguous;
 use super::checks::{index, state};
 use super::clients::PendingCall;
+use super::hangs::{Obstacles, Writers};
 use super::history::History;
 use super::incoming::Transfer;
 use super::joiners::Joiners;
@@ -106,6 +107,9 @@ pub(super) const ANY_INCARNATION: u64 = 0;
 /// Upper bound on the duration of a member's step, including the wait before it starts.
 pub(super) const MAX_STEP_US: u64 = 50_000;
 
+/// Time after which a sender gives up on a connection that accepts no more data.
+const WRITE_TIMEOUT_US: u64 = 5_000_000;
+
 /// Mixed into cluster seeds, so that they yield different random numbers than single-member seeds.
 pub(super) const SALT: u64 = 0x636c_7573_7465_7273;
 
@@ -133,6 +137,8 @@ pub struct World {
     pub(super) requested_promotions: BTreeSet<u64>,
     pub(super) backups: Backups,
     pub(super) tenants: Tenants,
+    pub(super) obstacles: Obstacles,
+    pub(super) writers: Writers,
     pub(super) history: History,
     pub(super) raft_checker: RaftChecker,
     pub(super) priority_checker: PriorityChecker,
@@ -165,6 +171,7 @@ impl World {
         plan.backups =
             seed % 3 == 1 && !plan.self_healing && !plan.faults.contains(&super::Fault::Rot);
         plan.backups |= plan.tenants;
+        plan.backups &= !plan.hangs;
 
         let net = Net::new(&plan);
         let lease_checker = LeaseChecker::new(plan.drift_ppm);
@@ -181,6 +188,8 @@ impl World {
             requested_promotions: BTreeSet::new(),
             backups: Backups::new(seed),
             tenants: Tenants::default(),
+            obstacles: Obstacles::default(),
+            writers: Writers::new(),
             history: History::default(),
             raft_checker: RaftChecker::default(),
             priority_checker: PriorityChecker::default(),
@@ -235,7 +244,9 @@ impl World {
             self.queue.schedule(delay, Event::Restart(id, Crash::Keep));
         }
 
-        self.queue.schedule(2_000_000, Event::ClientRequest);
+        if !plan.hangs {
+            self.queue.schedule(2_000_000, Event::ClientRequest);
+        }
         self.queue.schedule(3_000_000, Event::Fault);
         self.queue.schedule(4_000_000, Event::Operate);
         if let Some(fault) = plan.leader_fault {
@@ -263,6 +274,7 @@ impl World {
                 ));
             }
 
+            let Some(event) = self.obstacles.admit(event) else { continue };
             self.handle_event(event)?;
             self.run_backups()?;
         }
@@ -417,7 +429,9 @@ impl World {
             return self.on_fatal_error(id, &Fatal::Io("simulated power loss".into()));
         }
 
-        let io = process.io_progress(now_us);
+        let mut io = process.io_progress(now_us);
+        io.bulk_received += self.obstacles.bulk_received(id, now_us);
+
         match process.step(now_ms, active, io) {
             Ok(effects) => {
                 let stall = process.member.stall();
@@ -575,6 +589,8 @@ impl World {
         ];
         self.trace.mix(&fields);
 
+        let Some(min_delay_us) = self.obstacles.transmit(&message, now_us) else { return };
+
         // Proposals are sent on a stream, which never duplicates messages.
         let once = message.kind == MessageType::MsgProp;
         let arrivals = self.net.transmit(&mut self.rng, now_us, (from, to), once);
@@ -587,7 +603,8 @@ impl World {
 
         for at_us in arrivals {
             self.report.messages += 1;
-            self.schedule_arrival(at_us - now_us, to, Packet::Raft(message.clone(), now_us));
+            let delay_us = (at_us - now_us).max(min_delay_us);
+            self.schedule_arrival(delay_us, to, Packet::Raft(message.clone(), now_us));
         }
 
         let may_misdeliver = !self.liveness_phase && self.plan.misdelivered > 0;
@@ -982,6 +999,12 @@ impl World {
         let from = message.from.0;
         let to = message.to.0;
 
+        if self.obstacles.drops_large(from, to) {
+            let failure = Input::SnapshotStatus { to: message.to, arrived: false };
+            self.schedule_arrival(WRITE_TIMEOUT_US, from, Packet::Local(ANY_INCARNATION, failure));
+            return Ok(());
+        }
+
         let db_snapshot = applied.db_snapshot();
         let len = usize::try_from(db_snapshot.len()).expect("the database fits in memory");
         let mut bytes = vec![0; len];
@@ -1038,7 +1061,8 @@ impl World {
         }
 
         let is_slow = !self.liveness_phase && self.rng.one_in(200);
-        let duration = self.rng.below(if is_slow { self.plan.slow_apply_us } else { 200 });
+        let max_us = if is_slow { self.plan.slow_apply_us } else { 200 };
+        let duration = self.rng.below(max_us) + self.obstacles.apply_delay_us;
         self.queue.schedule(duration, Event::Apply(id, self.nodes[&id].incarnation));
         Ok(())
     }
