@@ -43,6 +43,34 @@ fn vote_is_granted_after_leader_lease_expires() {
 }
 
 #[test]
+fn node_that_may_not_campaign_forgets_its_leader_and_still_votes() {
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
+    step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
+
+    raw.set_may_campaign(false);
+    ticks(&mut raw, 5 * ELECTION_TICK);
+    assert_eq!(process_ready(&mut raw), []);
+    assert_eq!((role(&raw), raw.leader()), (Role::Follower, MemberId::NONE));
+
+    let responses = step(&mut raw, request(MessageType::MsgVote, 3, 2));
+    assert!(!responses[0].reject);
+
+    raw.set_may_campaign(true);
+    ticks(&mut raw, 2 * ELECTION_TICK);
+    assert_eq!(role(&raw), Role::PreCandidate);
+}
+
+#[test]
+fn node_that_may_not_campaign_accepts_a_transfer() {
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
+    step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
+
+    raw.set_may_campaign(false);
+    step(&mut raw, from(2, MessageType::MsgTimeoutNow, 1));
+    assert_eq!(role(&raw), Role::Candidate);
+}
+
+#[test]
 fn stale_leader_gets_response_that_makes_it_step_down() {
     for kind in [MessageType::MsgHeartbeat, MessageType::MsgApp] {
         let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[3]).build();
