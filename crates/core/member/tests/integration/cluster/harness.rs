@@ -84,6 +84,8 @@ pub struct Cluster {
     pub nodes: BTreeMap<u64, Node>,
     /// Members that are partitioned from all others.
     pub isolated: BTreeSet<u64>,
+    /// Changes a message in transit, or drops it by returning `false`.
+    pub filter: Box<dyn Fn(&mut Message) -> bool>,
     /// Members whose WAL writes are stalled.
     pub stalled: BTreeSet<u64>,
     /// Members whose apply jobs do not run.
@@ -184,6 +186,7 @@ impl Cluster {
         let mut cluster = Cluster {
             nodes: BTreeMap::new(),
             isolated: BTreeSet::new(),
+            filter: Box::new(|_| true),
             stalled: BTreeSet::new(),
             slow_apply: BTreeSet::new(),
             now_ms: 0,
@@ -336,8 +339,11 @@ impl Cluster {
         true
     }
 
-    pub fn send(&mut self, message: Message) {
+    pub fn send(&mut self, mut message: Message) {
         if self.isolated.contains(&message.from.0) || self.isolated.contains(&message.to.0) {
+            return;
+        }
+        if !(self.filter)(&mut message) {
             return;
         }
 

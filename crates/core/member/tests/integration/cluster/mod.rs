@@ -6,6 +6,7 @@ mod auto_membership;
 mod disks;
 mod failover;
 mod harness;
+mod health;
 mod leases;
 mod replicas;
 mod revocation;
@@ -531,8 +532,8 @@ fn failed_leader_can_be_removed_during_election() {
     }
 }
 
-/// Followers with stalled disks still acknowledge heartbeats, so the leader stays while clients
-/// retry. Its uncommitted entries must remain bounded.
+/// Followers with stalled disks still acknowledge heartbeats, so the leader stays for a request
+/// timeout while clients retry. Its uncommitted entries must remain bounded.
 #[test]
 fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
     let mut cluster = Cluster::new(&[]);

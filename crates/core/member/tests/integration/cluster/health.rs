@@ -1,0 +1,375 @@
+//! Members that answer heartbeats but make no progress.
+
+use super::harness::*;
+use api::pb::etcdserverpb as pb;
+use api::raft::{Message, MessageType};
+use api::{LogIndex, MemberId};
+use member::status::PeerStatus;
+use member::{Action, Input, IoProgress, PRIORITY_PAUSE_MS, Request, Response, Stall, Stalls};
+use std::collections::BTreeMap;
+
+const ALL: [u64; 3] = [1, 2, 3];
+const ELECTION_MS: u64 = ELECTION_TICKS * TICK_MS;
+const REQUEST_TIMEOUT_MS: u64 = 5000 + 2 * ELECTION_MS;
+/// Time after which all members know of a stall.
+const DETECTION_MS: u64 = REQUEST_TIMEOUT_MS + 5 * TICK_MS;
+
+/// Returns a connected cluster of three members, which member 1 leads.
+fn start() -> Cluster {
+    let mut cluster = Cluster::new(&ALL);
+    let leader = cluster.leader();
+    cluster.connect_all();
+
+    cluster.call(leader, move_leader(1)).unwrap();
+    cluster.advance(2 * REQUEST_TIMEOUT_MS);
+    cluster
+}
+
+/// Returns a cluster in which the WAL of member 2 is known to be stalled.
+fn with_hung_follower() -> Cluster {
+    let mut cluster = start();
+    cluster.stalled.insert(2);
+    cluster.put(1, "k");
+    cluster.advance(DETECTION_MS);
+    cluster
+}
+
+fn move_leader(target_id: u64) -> Request {
+    Request::MoveLeader(pb::MoveLeaderRequest { target_id })
+}
+
+fn remove(id: u64) -> Request {
+    Request::MemberRemove(pb::MemberRemoveRequest { id })
+}
+
+fn large_put() -> Request {
+    Request::Put(pb::PutRequest {
+        key: "k".into(),
+        value: vec![7; 2000].into(),
+        ..Default::default()
+    })
+}
+
+/// Drops the messages with a large entry on `links`, each of which is a sender and a recipient.
+fn drop_large(cluster: &mut Cluster, links: &'static [(u64, u64)]) {
+    cluster.filter = Box::new(move |message| {
+        let is_large = message.entries.iter().any(|entry| entry.data.len() >= 1400);
+        !(is_large && links.contains(&(message.from.0, message.to.0)))
+    });
+}
+
+/// Removes the fields of a heartbeat that Go etcd neither sets nor reads.
+fn strip_evidence(message: &mut Message) -> bool {
+    if matches!(message.kind, MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResp) {
+        message.index = LogIndex(0);
+        message.entries.clear();
+    }
+    true
+}
+
+/// Sends one large put per second to each member.
+fn write_for(cluster: &mut Cluster, seconds: u64) {
+    for _ in 0..seconds {
+        for id in ALL {
+            cluster.submit(id, large_put());
+        }
+        cluster.advance(1000);
+    }
+}
+
+/// Gives each member the statuses of its peers once per second.
+fn exchange_statuses_for(cluster: &mut Cluster, seconds: u64) {
+    for _ in 0..seconds {
+        for id in ALL {
+            let mut statuses = BTreeMap::new();
+            for peer in ALL.into_iter().filter(|peer| *peer != id) {
+                let status = cluster.node(peer).member.peer_status();
+                statuses.insert(MemberId(peer), PeerStatus::Running(Box::new(status)));
+            }
+            cluster.handle(id, Input::Statuses(statuses));
+        }
+        cluster.advance(1000);
+    }
+}
+
+/// Returns why each member is not ready.
+fn stalls(cluster: &Cluster) -> [Option<Stall>; 3] {
+    ALL.map(|id| cluster.nodes[&id].member.stall())
+}
+
+fn leads(cluster: &Cluster, id: u64) -> bool {
+    cluster.nodes[&id].member.leader() == MemberId(id)
+}
+
+/// Advances the clock until `condition` holds, and returns the elapsed milliseconds.
+fn advance_until(cluster: &mut Cluster, condition: impl Fn(&Cluster) -> bool) -> u64 {
+    let start_ms = cluster.now_ms;
+    while !condition(cluster) {
+        assert!(cluster.now_ms < start_ms + 120_000, "the condition never held");
+        cluster.advance(TICK_MS);
+    }
+    cluster.now_ms - start_ms
+}
+
+/// Advances the clock, and asserts at each tick that member 1 leads and no member is stalled.
+fn assert_stable_for(cluster: &mut Cluster, ms: u64) {
+    for _ in 0..ms / TICK_MS {
+        cluster.advance(TICK_MS);
+        assert!(leads(cluster, 1));
+        for node in cluster.nodes.values() {
+            assert_eq!(node.member.stalls(), &Stalls::new());
+        }
+    }
+}
+
+#[test]
+fn hung_follower_is_known_to_all_and_only_it_is_not_ready() {
+    let mut cluster = with_hung_follower();
+    assert_eq!(stalls(&cluster), [None, Some(Stall::Wal), None]);
+    for node in cluster.nodes.values() {
+        assert_eq!(node.member.stalls(), &Stalls::from([(MemberId(2), Stall::Wal)]));
+    }
+
+    cluster.stalled.clear();
+    cluster.advance(ELECTION_MS);
+    assert_stable_for(&mut cluster, ELECTION_MS);
+}
+
+#[test]
+fn no_member_is_ready_while_both_followers_hang() {
+    let mut cluster = start();
+    cluster.stalled.extend([2, 3]);
+    cluster.submit(1, put("k"));
+    cluster.advance(DETECTION_MS);
+
+    for _ in 0..30 {
+        assert_eq!(stalls(&cluster), [Stall::Quorum, Stall::Wal, Stall::Wal].map(Some));
+        cluster.advance(ELECTION_MS);
+    }
+
+    cluster.stalled.clear();
+    cluster.advance(10 * ELECTION_MS);
+    assert_eq!(stalls(&cluster), [None; 3]);
+    cluster.put(1, "k");
+}
+
+#[test]
+fn leader_whose_entries_are_lost_steps_down_for_its_followers() {
+    let mut cluster = start();
+    drop_large(&mut cluster, &[(1, 2), (1, 3)]);
+    write_for(&mut cluster, 15);
+
+    assert_eq!(cluster.node(1).member.stats().counters.actions.get(Action::StepDown), 1);
+    assert_eq!(stalls(&cluster), [Some(Stall::Proposals), None, None]);
+    for id in [2, 3] {
+        cluster.call(id, large_put()).unwrap();
+    }
+}
+
+#[test]
+fn leader_that_receives_no_proposals_steps_down() {
+    let mut cluster = start();
+    drop_large(&mut cluster, &[(2, 1), (3, 1)]);
+    write_for(&mut cluster, 30);
+
+    for id in [2, 3] {
+        cluster.call(id, large_put()).unwrap();
+    }
+}
+
+#[test]
+fn step_downs_pause_campaigns_and_back_off() {
+    let mut cluster = start();
+
+    // No entry arrives, and only member 1 can win an election.
+    cluster.filter = Box::new(|message| match message.kind {
+        MessageType::MsgApp => false,
+        MessageType::MsgPreVote => message.from == MemberId(1),
+        _ => true,
+    });
+    cluster.submit(1, put("k"));
+
+    for timeouts in [1, 2, 4, 8, 8] {
+        let tenure_ms = advance_until(&mut cluster, |cluster| !leads(cluster, 1));
+        assert!(tenure_ms.abs_diff(timeouts * REQUEST_TIMEOUT_MS) < ELECTION_MS, "{tenure_ms}");
+
+        let pause_ms = advance_until(&mut cluster, |cluster| leads(cluster, 1));
+        assert!((5 * ELECTION_MS..8 * ELECTION_MS).contains(&pause_ms), "{pause_ms}");
+    }
+}
+
+#[test]
+fn priority_does_not_undo_a_step_down() {
+    let mut cluster = Cluster::new(&[]);
+    for id in ALL {
+        cluster.tuning.leader_priority = i64::from(id == 1);
+        cluster.add(id, &ALL);
+    }
+    cluster.leader();
+    cluster.connect_all();
+    exchange_statuses_for(&mut cluster, 15);
+    assert!(leads(&cluster, 1));
+
+    drop_large(&mut cluster, &[(1, 2), (1, 3)]);
+    cluster.submit(1, large_put());
+    exchange_statuses_for(&mut cluster, 60);
+    assert_ne!(cluster.leader(), 1);
+
+    drop_large(&mut cluster, &[]);
+    cluster.advance(PRIORITY_PAUSE_MS);
+    exchange_statuses_for(&mut cluster, 5);
+    assert!(leads(&cluster, 1), "the priority should apply again after the pause");
+}
+
+#[test]
+fn only_the_hung_member_can_be_removed() {
+    for via in [1, 3] {
+        let mut cluster = with_hung_follower();
+        for healthy in [1, 3] {
+            assert_eq!(cluster.call(via, remove(healthy)), Err(api::Error::Unhealthy));
+        }
+
+        cluster.call(via, remove(2)).unwrap();
+        cluster.advance(ELECTION_MS);
+        assert_eq!(cluster.node(via).member.stalls(), &Stalls::new());
+        cluster.put(via, "k");
+    }
+}
+
+#[test]
+fn voter_is_not_added_beside_a_hung_one() {
+    let mut cluster = with_hung_follower();
+    let add = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(4), is_learner: false });
+    assert_eq!(cluster.call(1, add), Err(api::Error::Unhealthy));
+}
+
+#[test]
+fn hung_learner_with_most_of_the_log_is_not_promoted() {
+    let mut cluster = Cluster::new(&[1]);
+    cluster.leader();
+    for _ in 0..50 {
+        cluster.put(1, "k");
+    }
+
+    let add = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(2), is_learner: true });
+    let Ok(Response::MemberAdd(added)) = cluster.call(1, add) else {
+        panic!("failed to add the learner");
+    };
+    let id = added.member.unwrap().id;
+    cluster.add(id, &[]);
+    cluster.advance(5000);
+
+    cluster.stalled.insert(id);
+    cluster.put(1, "k");
+    cluster.advance(DETECTION_MS);
+
+    let promote = Request::MemberPromote(pb::MemberPromoteRequest { id });
+    let refused = cluster.submit(1, promote.clone());
+    cluster.advance(ELECTION_MS);
+    assert_eq!(cluster.responses[&refused], Err(api::Error::LearnerNotReady));
+
+    cluster.stalled.clear();
+    cluster.advance(ELECTION_MS);
+    cluster.call(1, promote).unwrap();
+}
+
+#[test]
+fn move_leader_refuses_a_hung_target() {
+    let mut cluster = with_hung_follower();
+    assert_eq!(cluster.call(1, move_leader(2)), Err(api::Error::Unhealthy));
+    cluster.call(1, move_leader(3)).unwrap();
+}
+
+#[test]
+fn shutdown_transfers_leadership_to_the_healthy_follower() {
+    let mut cluster = with_hung_follower();
+    cluster.handle(1, Input::Shutdown);
+    assert_eq!(cluster.node(1).member.raft().basic_status().transferee, MemberId(3));
+}
+
+#[test]
+fn hung_leader_does_not_transfer_to_a_follower_that_cannot_apply() {
+    for (stuck, healthy) in [(2, 3), (3, 2)] {
+        let mut cluster = start();
+        cluster.slow_apply.insert(stuck);
+        cluster.put(1, "k");
+        cluster.advance(DETECTION_MS);
+        assert_eq!(cluster.node(stuck).member.stall(), Some(Stall::Apply));
+
+        cluster.stalled.insert(1);
+        cluster.submit(1, put("k"));
+        advance_until(&mut cluster, |cluster| !leads(cluster, 1));
+        assert!(leads(&cluster, healthy));
+    }
+}
+
+#[test]
+fn one_lost_proposal_is_no_stall() {
+    let mut cluster = start();
+    drop_large(&mut cluster, &[(2, 1)]);
+
+    let lost = cluster.submit(2, large_put());
+    assert_stable_for(&mut cluster, 3 * REQUEST_TIMEOUT_MS);
+    assert!(cluster.responses[&lost].is_err());
+}
+
+#[test]
+fn slow_syncs_of_both_followers_are_no_stall() {
+    let mut cluster = start();
+
+    for _ in 0..5 {
+        cluster.stalled.extend([2, 3]);
+        cluster.submit(1, put("k"));
+        assert_stable_for(&mut cluster, REQUEST_TIMEOUT_MS - ELECTION_MS);
+
+        cluster.stalled.clear();
+        cluster.stabilize();
+    }
+}
+
+#[test]
+fn long_transfer_is_no_stall_while_it_advances() {
+    let mut cluster = start();
+    drop_large(&mut cluster, &[(1, 2), (1, 3)]);
+    cluster.submit(1, large_put());
+
+    for bulk_received in 1..30 {
+        for id in [2, 3] {
+            cluster.handle(id, Input::Io(IoProgress { bulk_received, disk_wait_ms: 0 }));
+        }
+        assert_stable_for(&mut cluster, 1000);
+    }
+
+    cluster.advance(DETECTION_MS);
+    assert!(!leads(&cluster, 1));
+}
+
+#[test]
+fn follower_of_a_go_leader_knows_only_its_own_stall() {
+    let mut cluster = with_hung_follower();
+    cluster.filter = Box::new(strip_evidence);
+    cluster.advance(ELECTION_MS);
+
+    assert_eq!(cluster.node(2).member.stall(), Some(Stall::Wal));
+    assert_eq!(cluster.node(3).member.stalls(), &Stalls::new());
+    cluster.call(3, remove(2)).unwrap();
+}
+
+#[test]
+fn hung_follower_rarely_responds_to_a_go_leader() {
+    let mut cluster = with_hung_follower();
+    let (sender, responses) = std::sync::mpsc::channel();
+    cluster.filter = Box::new(move |message| {
+        if message.kind == MessageType::MsgHeartbeatResp && message.from == MemberId(2) {
+            sender.send(()).unwrap();
+        }
+        strip_evidence(message)
+    });
+
+    cluster.advance(25 * ELECTION_MS);
+    assert_eq!(responses.try_iter().count(), 3);
+
+    cluster.stalled.clear();
+    cluster.advance(ELECTION_MS);
+    assert!(responses.try_iter().count() > 5, "it should respond to each heartbeat again");
+}
