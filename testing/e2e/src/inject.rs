@@ -3,7 +3,7 @@
 use crate::process::Server;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead as _, BufReader};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// A fault that lasts until this value is dropped, even if the server restarts in place.
@@ -23,20 +23,28 @@ impl Injection {
 
     /// Delays each sync by two seconds.
     pub fn slow_syncs(server: &Server) -> Option<Injection> {
-        Injection::delayed_syncs(server, 2)
+        Injection::delayed_syncs(server, 2, &[])
     }
 
     /// Blocks each sync for longer than any test waits.
     pub fn hung_syncs(server: &Server) -> Option<Injection> {
-        Injection::delayed_syncs(server, 1000)
+        Injection::hung_syncs_of(server, &[])
     }
 
-    fn delayed_syncs(server: &Server, seconds: u64) -> Option<Injection> {
+    /// Like [`Injection::hung_syncs`], but affects only `files`, unless that list is empty.
+    pub fn hung_syncs_of(server: &Server, files: &[PathBuf]) -> Option<Injection> {
+        Injection::delayed_syncs(server, 1000, files)
+    }
+
+    fn delayed_syncs(server: &Server, seconds: u64, files: &[PathBuf]) -> Option<Injection> {
         let inject = format!("inject=fdatasync,fsync:delay_exit={}", seconds * 1_000_000);
-        Injection::attach(
-            server,
-            Command::new("strace").args(["-e", "trace=fdatasync,fsync", "-e", &inject]),
-        )
+        let mut strace = Command::new("strace");
+        strace.args(["-e", "trace=fdatasync,fsync", "-e", &inject]);
+        for file in files {
+            strace.arg("-P").arg(file);
+        }
+
+        Injection::attach(server, &mut strace)
     }
 
     fn attach(server: &Server, strace: &mut Command) -> Option<Injection> {

@@ -34,6 +34,9 @@ pub struct Net {
 /// dropped.
 const SLOW_LINK_QDISC: [&str; 7] = ["tbf", "rate", "256kbit", "burst", "4kb", "latency", "1s"];
 
+/// The router's table of routes with a small MTU.
+const SMALL_MTU_TABLE: u32 = 100;
+
 impl Net {
     /// Creates a router namespace and one namespace per member. If that is not possible, reports
     /// the test as skipped and returns `None`.
@@ -112,7 +115,7 @@ impl Net {
 
     /// Drops all packets from member `from` to member `to`. The reverse direction stays open.
     pub fn cut(&self, from: usize, to: usize) {
-        self.rule("add", from, to).unwrap_or_else(|e| {
+        self.rule("add", from, to, "blackhole").unwrap_or_else(|e| {
             panic!("failed to block traffic from member {from} to member {to}: {e}")
         });
     }
@@ -121,6 +124,19 @@ impl Net {
     pub fn cut_both(&self, one: usize, other: usize) {
         self.cut(one, other);
         self.cut(other, one);
+    }
+
+    /// Drops packets of 1,400 bytes or more from member `from` to member `to`, like a wrong MTU.
+    pub fn drop_large_packets(&self, from: usize, to: usize) {
+        // Drop the router's ICMP errors, from which the sender would learn the MTU.
+        let no_icmp = "iif lo ipproto 1 blackhole";
+        let _ = self.configure_router(&format!("rule del {no_icmp}"));
+        self.configure_router(&format!("rule add {no_icmp}")).expect("failed to block ICMP");
+
+        let table = format!("table {SMALL_MTU_TABLE}");
+        let route = format!("route replace {} dev m{to} mtu lock 1399 {table}", address(to));
+        self.configure_router(&route).expect("failed to add a route");
+        self.rule("add", from, to, &table).expect("failed to add a routing rule");
     }
 
     /// Limits the bandwidth of member `n` in both directions.
@@ -146,13 +162,14 @@ impl Net {
         ip(&[&command[..], if slow { &SLOW_LINK_QDISC } else { &[] }].concat())
     }
 
-    /// Removes all partitions and bandwidth limits.
+    /// Removes all partitions, and all limits on packet size and bandwidth.
     pub fn heal(&self) {
         let pairs = (1..self.namespaces.len())
             .flat_map(|a| (1..self.namespaces.len()).map(move |b| (a - 1, b - 1)));
         for (from, to) in pairs {
             // Ignore errors, because most pairs of members have no routing rule to delete.
-            let _ = self.rule("del", from, to);
+            let _ = self.rule("del", from, to, "blackhole");
+            let _ = self.rule("del", from, to, &format!("table {SMALL_MTU_TABLE}"));
         }
         for n in (0..self.namespaces.len() - 1).filter(|_| self.supports_slow_links) {
             let _ = self.shape(n + 1, "eth0", false);
@@ -160,18 +177,15 @@ impl Net {
         }
     }
 
-    fn rule(&self, verb: &str, from: usize, to: usize) -> Result<(), String> {
-        ip(&[
-            "-n",
-            self.router(),
-            "rule",
-            verb,
-            "iif",
-            &format!("m{from}"),
-            "to",
-            &address(to),
-            "blackhole",
-        ])
+    fn rule(&self, verb: &str, from: usize, to: usize, action: &str) -> Result<(), String> {
+        self.configure_router(&format!("rule {verb} iif m{from} to {} {action}", address(to)))
+    }
+
+    /// Runs `ip` in the router namespace, with the space-separated arguments in `line`.
+    fn configure_router(&self, line: &str) -> Result<(), String> {
+        let mut arguments = vec!["-n", self.router()];
+        arguments.extend(line.split(' '));
+        ip(&arguments)
     }
 
     /// Moves the current thread, and threads that it spawns later, into the router namespace.

@@ -5,6 +5,7 @@ mod containers;
 mod disaster_soak;
 mod fairness;
 mod full_disk;
+mod hangs;
 mod hostile;
 mod kills;
 mod log_output;
