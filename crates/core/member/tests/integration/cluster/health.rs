@@ -189,7 +189,7 @@ fn step_downs_pause_campaigns_and_back_off() {
     });
     cluster.submit(1, put("k"));
 
-    for timeouts in [1, 2, 4, 8, 8] {
+    for timeouts in [1, 2, 4, 4] {
         let tenure_ms = advance_until(&mut cluster, |cluster| !leads(cluster, 1));
         assert!(tenure_ms.abs_diff(timeouts * REQUEST_TIMEOUT_MS) < ELECTION_MS, "{tenure_ms}");
 
@@ -372,4 +372,16 @@ fn hung_follower_rarely_responds_to_a_go_leader() {
     cluster.stalled.clear();
     cluster.advance(ELECTION_MS);
     assert!(responses.try_iter().count() > 5, "it should respond to each heartbeat again");
+}
+
+/// Member 1 still commits with member 3, but the only working majority is members 2 and 3.
+#[test]
+fn leader_steps_down_if_its_followers_are_cut_off_in_opposite_directions() {
+    let mut cluster = start();
+    drop_large(&mut cluster, &[(1, 2), (3, 1)]);
+    write_for(&mut cluster, 60);
+
+    for id in [2, 3] {
+        cluster.call(id, large_put()).unwrap();
+    }
 }
