@@ -6,7 +6,7 @@
 //!
 //! | | `index` | `entries` |
 //! |---|---|---|
-//! | Response | A counter that grows during a long transfer | The follower's own stall, if any |
+//! | Response | Counts progress that cannot be acknowledged yet | The follower's own stall, if any |
 //! | Heartbeat | The end of the leader's log | All stalled members, if any |
 //!
 //! Each member judges its own disk, apply and proposals. Only the leader can tell that entries do
@@ -78,7 +78,8 @@ impl std::fmt::Display for Stall {
             Stall::Backend => "backend flushes are stalled; check the member's disk",
             Stall::Apply => "apply is stalled; check the member's disk and its slow requests",
             Stall::Replication => {
-                "replication is stalled; check the member, and the link and MTU from the leader"
+                "replication is stalled; check the member's disk space, and the link and MTU from \
+                 the leader"
             }
             Stall::Proposals => "proposals are lost; check the link and MTU to the leader",
             Stall::Quorum => {
@@ -122,8 +123,8 @@ impl Timer {
 #[derive(Debug, Default)]
 struct Follower {
     timer: Timer,
-    /// The follower's [`Health::transfer_ticks`] plus one, or 0 for a Go etcd member.
-    transfer_ticks: u64,
+    /// The follower's [`Health::working_ticks`] plus one, or 0 for a Go etcd member.
+    working_ticks: u64,
     reported: Option<Stall>,
 }
 
@@ -150,6 +151,8 @@ pub struct Health {
     pub own_entries: u64,
     /// Counts the applied requests of all members. A new leader's empty entry is none.
     pub requests: u64,
+    /// When this member last dropped a peer's proposal for lack of memory or disk space.
+    pub overloaded_ms: Option<u64>,
 
     ticked_ms: u64,
     wal: Timer,
@@ -165,7 +168,7 @@ pub struct Health {
     /// A position in the log that the oldest unanswered proposal would precede, had it arrived.
     proposal_bound: LogPosition,
     /// Number of ticks in which this member has made progress that it cannot acknowledge yet.
-    transfer_ticks: u64,
+    working_ticks: u64,
     bulk_received: u64,
     own: Option<Stall>,
 
@@ -173,7 +176,7 @@ pub struct Health {
     term: Term,
     tenure_ms: u64,
     followers: BTreeMap<MemberId, Follower>,
-    /// The end of the leader's log, or 0 if the leader runs Go etcd.
+    /// The end of the leader's log, as of the last heartbeat. Go etcd's heartbeats have 0.
     leader_last: LogIndex,
     /// The leader's findings. They outlast the leader, because they explain its absence.
     findings: Stalls,
@@ -214,7 +217,7 @@ impl Health {
             }
             MessageType::MsgHeartbeatResp => {
                 let own = Stalls::from_iter(self.own.map(|stall| (cx.member_id, stall)));
-                message.index = LogIndex(self.transfer_ticks + 1);
+                message.index = LogIndex(self.working_ticks + 1);
                 message.entries = encode(&own);
                 true
             }
@@ -226,10 +229,9 @@ impl Health {
     /// responses still make it resend what was lost.
     fn responds_to_go_leader(&mut self, cx: Context) -> bool {
         let is_silent = match self.own {
-            // The leader may be serving its own clients, so it stays unless it can be spared.
+            // Reads need these responses, so a leader that still commits must get them.
             Some(Stall::Proposals) => {
-                let voters = cx.voters();
-                cx.count_connected(&voters, cx.now_ms) > voters.len() / 2 + 1
+                self.quiet.waited_ms >= request_timeout_ms(cx.config) && can_spare_a_voter(cx)
             }
             own => own.is_some_and(Stall::stops_acknowledgments),
         };
@@ -252,7 +254,7 @@ impl Health {
             }
             MessageType::MsgHeartbeatResp if message.term == self.term => {
                 if let Some(follower) = self.followers.get_mut(&message.from) {
-                    follower.transfer_ticks = message.index.0;
+                    follower.working_ticks = message.index.0;
                     follower.reported = decode(&message.entries).remove(&message.from);
                 }
             }
@@ -299,6 +301,8 @@ impl Health {
         stalls
     }
 
+    /// Times a stall that outlasts elections. If all links drop large packets, each new leader
+    /// commits its empty entry and looks healthy, although the next write blocks it again.
     fn tick_commits(&mut self, cx: Context, elapsed_ms: u64) {
         // An election discards entries, and their clients need a moment to propose them again.
         let is_settling = self.quiet.waited_ms < request_timeout_ms(cx.config);
@@ -336,7 +340,7 @@ impl Health {
         let is_applying = self.apply.progress.is_some() && self.apply.waited_ms == 0;
         self.bulk_received = self.io.bulk_received;
         if is_receiving || is_applying || (log_needs_backend && is_backend_working) {
-            self.transfer_ticks += u64::from(!failpoint::mutant!("transferIsNoProgress"));
+            self.working_ticks += u64::from(!failpoint::mutant!("transferIsNoProgress"));
         }
 
         // Raft learns of no WAL sync while a database snapshot is installed.
@@ -378,6 +382,7 @@ impl Health {
         let transfers = if self.leader_last == LogIndex(0) { self.bulk_received } else { 0 };
         self.proposals.tick(elapsed_ms, is_pending.then_some(self.own_entries + transfers));
 
+        // A proposal reaches the log in half a timeout. If it has, this member is merely behind.
         if self.proposals.waited_ms < timeout_ms / 2 {
             let index = self.leader_last.max(cx.raft.last_index());
             self.proposal_bound = LogPosition { term: self.term, index };
@@ -397,9 +402,9 @@ impl Health {
 
             // A Go etcd member does not report the progress of a snapshot.
             let is_unobservable =
-                follower.transfer_ticks == 0 && progress.state == ProgressState::Snapshot;
+                follower.working_ticks == 0 && progress.state == ProgressState::Snapshot;
             let is_behind = progress.match_index < cx.raft.last_index() && !is_unobservable;
-            let steps = progress.match_index.0.wrapping_add(follower.transfer_ticks);
+            let steps = progress.match_index.0.wrapping_add(follower.working_ticks);
             follower.timer.tick(elapsed_ms, is_behind.then_some(steps));
 
             let is_overdue = follower.timer.waited_ms >= request_timeout_ms(cx.config);
@@ -417,17 +422,18 @@ impl Health {
     /// Returns whether this leader must step down now, and if so records that it has.
     fn poll_step_down(&mut self, cx: Context) -> bool {
         let voters = cx.applied.conf_state().voters.len();
+        let timeout_ms = request_timeout_ms(cx.config);
+        let is_overloaded = self.overloaded_ms.is_some_and(|ms| cx.now_ms < ms + 2 * timeout_ms);
         let has_bad_link = |id, stall| {
             matches!(stall, Stall::Proposals | Stall::Replication) && cx.is_connected(id, cx.now_ms)
         };
 
         // Entries may still commit, but a majority that cannot write might under another leader.
-        let is_cut_off = count_voters(cx, has_bad_link) > voters / 2;
+        let is_cut_off = !is_overloaded && count_voters(cx, has_bad_link) > voters / 2;
         if !cx.is_leader() || voters < 2 || !(is_quorum_stalled(cx) || is_cut_off) {
             return false;
         }
 
-        let timeout_ms = request_timeout_ms(cx.config);
         let repeats = match self.step_down {
             Some((at_ms, count)) if cx.now_ms < at_ms + PRIORITY_PAUSE_MS => count,
             _ => 0,
@@ -444,6 +450,12 @@ impl Health {
 fn count_voters(cx: Context, is_counted: impl Fn(MemberId, Stall) -> bool) -> usize {
     let voters = &cx.applied.conf_state().voters;
     cx.stalls.iter().filter(|(id, stall)| voters.contains(id) && is_counted(**id, **stall)).count()
+}
+
+/// Returns whether the connected voters would still be a quorum without one of them.
+fn can_spare_a_voter(cx: Context) -> bool {
+    let voters = cx.voters();
+    cx.count_connected(&voters, cx.now_ms) > voters.len() / 2 + 1
 }
 
 fn is_quorum_stalled(cx: Context) -> bool {
@@ -522,9 +534,12 @@ impl<T> Member<T> {
             self.update_leadership();
         }
 
-        // A candidate whose WAL hangs collects votes that it cannot use.
+        // The pause would only prolong an outage if the others cannot elect a leader alone.
         let pause_ms = CAMPAIGN_PAUSE_TIMEOUTS * self.config.election_timeout_ms();
-        let has_stepped_down = self.health.has_stepped_down(self.now_ms, pause_ms);
-        self.raft.set_may_campaign(!has_stepped_down && self.health.own != Some(Stall::Wal));
+        let is_paused = self.health.has_stepped_down(self.now_ms, pause_ms)
+            && can_spare_a_voter(context!(self));
+
+        // A candidate whose WAL hangs collects votes that it cannot use.
+        self.raft.set_may_campaign(!is_paused && self.health.own != Some(Stall::Wal));
     }
 }

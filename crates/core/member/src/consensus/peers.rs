@@ -246,6 +246,7 @@ impl<T> Member<T> {
 
         let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         if is_proposal && !self.has_capacity_for_proposal(message, bytes) {
+            self.health.overloaded_ms = Some(self.now_ms);
             return false;
         }
 
