@@ -102,7 +102,9 @@ impl Status {
     pub fn stall(&self) -> Option<Stall> {
         let entered = *self.stage.lock();
         match entered {
-            Some((stage, since)) if since.elapsed() >= self.timeout => Some(stage),
+            Some((stage, since)) if since.elapsed() >= self.timeout && !self.is_core_stuck() => {
+                Some(stage)
+            }
             _ => *self.stall.lock(),
         }
     }
