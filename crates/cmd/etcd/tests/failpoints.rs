@@ -691,12 +691,18 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
     members[follower].control("DELETE", "/walBeforeSync", "");
     members[leader].arm("walBeforeSync", "sleep(\"2s\")");
     let stalled = Instant::now();
-    let stuck = RUNTIME.spawn({
+    let start_put = || {
         let channel = channel.clone();
-        async move { put(&channel, "stuck").await }
-    });
+        RUNTIME.spawn(async move { put(&channel, "stuck").await })
+    };
 
+    let mut stuck = start_put();
     let next = loop {
+        // The leader keeps its role until the follower has been fast for a request timeout.
+        if stuck.is_finished() {
+            stuck = start_put();
+        }
+
         match leader_of(&members, follower) {
             Some((next, _)) if next != leader => break next,
             _ => assert!(

@@ -6,7 +6,7 @@
 //!
 //! | | `index` | `entries` |
 //! |---|---|---|
-//! | Response | Counts progress that cannot be acknowledged yet | The follower's own stall, if any |
+//! | Response | Counts unacknowledged progress | The follower's own stall, if any |
 //! | Heartbeat | The end of the leader's log | All stalled members, if any |
 //!
 //! Each member judges its own disk, apply and proposals. Only the leader can tell that entries do
@@ -102,7 +102,7 @@ pub struct IoProgress {
     pub disk_wait_ms: u64,
 }
 
-/// Measures how long work has been pending without progress.
+/// Measures how long something has been pending without progress.
 #[derive(Debug, Default)]
 struct Timer {
     /// The stage's progress at the previous tick, if work was pending then.
@@ -126,6 +126,8 @@ struct Follower {
     /// The follower's [`Health::working_ticks`] plus one, or 0 for a Go etcd member.
     working_ticks: u64,
     reported: Option<Stall>,
+    /// Time until which the follower counts as too slow to take part in an election.
+    slow_until_ms: u64,
 }
 
 /// The state of the storage at a tick.
@@ -190,6 +192,13 @@ impl Health {
     /// Returns for how long entries have waited for the WAL, in milliseconds.
     pub fn wal_wait_ms(&self) -> u64 {
         self.wal.waited_ms
+    }
+
+    /// Returns whether the other voters acknowledge fast enough to elect a leader without this one.
+    pub fn has_fast_quorum(&self, cx: Context) -> bool {
+        let voters = &cx.applied.conf_state().voters;
+        let followers = voters.iter().filter_map(|id| self.followers.get(id));
+        followers.filter(|follower| cx.now_ms >= follower.slow_until_ms).count() > voters.len() / 2
     }
 
     /// Returns whether this member's storage makes it unfit to lead, beyond a stalled WAL.
@@ -406,6 +415,9 @@ impl Health {
             let is_behind = progress.match_index < cx.raft.last_index() && !is_unobservable;
             let steps = progress.match_index.0.wrapping_add(follower.working_ticks);
             follower.timer.tick(elapsed_ms, is_behind.then_some(steps));
+            if follower.timer.waited_ms >= cx.config.election_timeout_ms() / 2 {
+                follower.slow_until_ms = cx.now_ms + request_timeout_ms(cx.config);
+            }
 
             let is_overdue = follower.timer.waited_ms >= request_timeout_ms(cx.config);
             let is_explained = follower.reported.is_some_and(Stall::stops_acknowledgments);
@@ -438,7 +450,10 @@ impl Health {
             Some((at_ms, count)) if cx.now_ms < at_ms + PRIORITY_PAUSE_MS => count,
             _ => 0,
         };
-        if self.tenure_ms < timeout_ms << repeats || failpoint::mutant!("stalledLeaderStays") {
+        if self.tenure_ms < timeout_ms << repeats {
+            return false;
+        }
+        if failpoint::mutant!("stalledLeaderStays") {
             return false;
         }
 

@@ -65,7 +65,10 @@ impl<T> Member<T> {
         }
 
         // Followers can still commit, but this leader cannot apply entries or respond to clients.
+        // If their disks are slow too, each vote would outlast its election, and none would lead.
+        let cx = context!(self);
         if let Some(reason) = stall
+            && (self.health.has_fast_quorum(cx) || cx.is_stalled(cx.member_id))
             && self.now_ms >= self.disk_monitor.next_stall_transfer_ms
         {
             // If the transfer fails, retry after another election timeout.

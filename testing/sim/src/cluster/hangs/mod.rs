@@ -203,7 +203,7 @@ impl Driver {
 
         match episode {
             Episode::LargeEntry => self.send_large_entry(leader)?,
-            Episode::SlowDisks => self.slow_down_disks(leader),
+            Episode::SlowDisks => self.slow_down_disks(leader)?,
             Episode::Overload => {
                 self.load.burst = 5;
                 self.world.obstacles.apply_delay_us = 500_000;
@@ -422,15 +422,18 @@ impl Driver {
         self.put(leader, LARGE_ENTRY_BYTES)
     }
 
-    fn slow_down_disks(&mut self, leader: u64) {
-        // An entry can wait for two syncs. A leader with peers transfers its leadership if they
-        // take an election timeout.
-        for id in self.ids.clone() {
-            let max_us = if id == leader && self.ids.len() > 1 { 350_000 } else { 2_500_000 };
-            let node = self.world.nodes.get_mut(&id).expect("the node exists");
-            node.slow_disk = (max_us, u64::MAX);
-            self.note(format!("the syncs of {} take up to {}", short_id(id), seconds(max_us)));
+    fn slow_down_disks(&mut self, leader: u64) -> Result<(), String> {
+        // The leader comes last, because it would hand over to followers that are still fast.
+        for is_leader in [false, true] {
+            for (id, node) in &mut self.world.nodes {
+                if (*id == leader) == is_leader {
+                    node.slow_disk = (2_500_000, u64::MAX);
+                }
+            }
+            self.note(format!("syncs take up to 2.5 s; also on the leader: {is_leader}"));
+            self.check_stability(leader)?;
         }
+        Ok(())
     }
 
     /// Ends all hangs and slowdowns. May stop the writes, because recovery must not need them.

@@ -328,6 +328,20 @@ fn slow_syncs_of_both_followers_are_no_stall() {
 }
 
 #[test]
+fn equally_slow_disks_cause_no_leadership_transfer() {
+    let mut cluster = start();
+
+    for _ in 0..5 {
+        cluster.stalled.extend(ALL);
+        cluster.submit(1, put("k"));
+        assert_stable_for(&mut cluster, 3 * ELECTION_MS / 2);
+
+        cluster.stalled.clear();
+        cluster.stabilize();
+    }
+}
+
+#[test]
 fn long_transfer_is_no_stall_while_it_advances() {
     let mut cluster = start();
     drop_large(&mut cluster, &[(1, 2), (1, 3)]);
