@@ -358,7 +358,9 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
         .map(Member::display_name)
         .collect();
 
-    if has_no_status && !leaderless.is_empty() {
+    let is_stalled = diagnostics.current().any(|member| member.stall.is_some());
+
+    if has_no_status && !leaderless.is_empty() && !is_stalled {
         let problem = format!(
             "{} is running but has no leader: a majority of the voters is down or unreachable, \
              and may still be serving. Without a leader, it gives no further details",
@@ -369,6 +371,10 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
         let (cause, remedy) = member.failure().unwrap_or_default();
         let problem = format!("the cluster responds, but could not be checked: {cause}");
         Some(cluster_finding(Critical, "auth", problem, remedy))
+    } else if has_no_status && is_stalled {
+        let problem = "no member has returned its status, so the quorum was not checked";
+        let remedy = "follow the advice for the stalled members, then run the check again";
+        Some(cluster_finding(Warning, "members", problem, remedy))
     } else if has_no_status {
         let remedy = "fix the endpoint errors below, or pass other --endpoints";
         Some(cluster_finding(Critical, "unreachable", "no endpoint is reachable", remedy))
@@ -1586,6 +1592,22 @@ mod tests {
         export(&mut diagnostics, 3, &stalled(2, "wal"));
 
         assert_eq!(remedy_for(&diagnostics, "stall"), None);
+    }
+
+    #[test]
+    fn stall_without_a_status_is_not_a_lost_quorum() {
+        let stall = [one(Critical, "stall", "m1"), one(Warning, "members", "")].concat();
+
+        for (cause, expected) in [("wal", stall), ("quorum", one(Critical, "quorum", ""))] {
+            let state = Err("no response".into());
+            let hung = Member { id: 0, is_listed: false, state, probe: None, ..member(1) };
+            let mut diagnostics = Diagnostics { members: vec![hung], ..Diagnostics::default() };
+            let page =
+                format!("etcd_server_has_leader 0\noxetcd_server_stalled{{cause=\"{cause}\"}} 1\n");
+            export(&mut diagnostics, 0, &page);
+
+            assert_eq!(finding_keys(&diagnostics), expected);
+        }
     }
 
     #[test]

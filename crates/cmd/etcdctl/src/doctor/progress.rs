@@ -41,6 +41,11 @@ pub(super) fn set_stalls(members: &mut [Member]) {
 }
 
 fn stall_of(members: &[Member], subject: &Member) -> Option<Stall> {
+    // Without a status or a member list, the ID is unknown.
+    if subject.id == 0 {
+        return own_stall(subject);
+    }
+
     // A member that is cut off keeps the findings of an earlier leader.
     let listed = || members.iter().filter(|member| member.is_listed);
     let is_serving = listed().any(Member::has_served_read);
@@ -48,6 +53,13 @@ fn stall_of(members: &[Member], subject: &Member) -> Option<Stall> {
 
     let mut observers = std::iter::once(subject).chain(informed);
     observers.find_map(|observer| observer.metrics()?.stall_of(subject.id))
+}
+
+/// Returns the stall that `member` reports for itself, unless it only waits for other voters.
+fn own_stall(member: &Member) -> Option<Stall> {
+    let mut causes = member.metrics()?.by_label("oxetcd_server_stalled", "cause");
+    let (cause, _) = causes.find(|(_, value)| *value > 0.0)?;
+    serde_json::from_value::<Stall>(cause.into()).ok().filter(|stall| *stall != Stall::Quorum)
 }
 
 /// Reports the stalled members, and the syncs that will stall one.
