@@ -1611,6 +1611,21 @@ mod tests {
     }
 
     #[test]
+    fn preferred_leader_that_stepped_down_is_checked_first() {
+        for (count, advice) in [(0, "to transfer leadership now"), (1, "m2 has stepped down")] {
+            let page = format!(
+                "oxetcd_leader_priority 9\n\
+                 oxetcd_automatic_actions_total{{action=\"step_down\"}} {count}\n"
+            );
+            let mut diagnostics = cluster(3);
+            export(&mut diagnostics, 1, &page);
+
+            let remedy = remedy_for(&diagnostics, "priority").unwrap();
+            assert!(remedy.starts_with(advice), "{remedy}");
+        }
+    }
+
+    #[test]
     fn failed_probe_is_critical() {
         let mut diagnostics = cluster(3);
         diagnostics.members[1].probe = Some(Err("context deadline exceeded".into()));

@@ -49,12 +49,27 @@ fn misplaced_leader(diagnostics: &Diagnostics) -> Option<Finding> {
         preferred.display_name(),
         priority(preferred)
     );
+
+    let advice = if has_stepped_down(preferred) {
+        let name = preferred.display_name();
+        format!(
+            "{name} has stepped down before, so check its peer links (MTU) and disk first; then"
+        )
+    } else {
+        "to transfer leadership now,".to_owned()
+    };
     let remedy = format!(
-        "to transfer leadership now, run: etcdctl --endpoints={} move-leader {:x}",
+        "{advice} run: etcdctl --endpoints={} move-leader {:x}",
         crate::text::shell_quoted(&leader.endpoint),
         preferred.id
     );
     Some(leader.finding(severity, "priority", problem, remedy))
+}
+
+fn has_stepped_down(member: &Member) -> bool {
+    let Some(metrics) = member.metrics() else { return false };
+    let mut counts = metrics.by_label("oxetcd_automatic_actions_total", "action");
+    counts.any(|(action, count)| action == "step_down" && count > 0.0)
 }
 
 /// Reports a member that only some of the others list, whether or not it is running.
