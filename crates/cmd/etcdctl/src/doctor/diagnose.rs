@@ -333,9 +333,21 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         .or_else(|| no_single_leader(diagnostics, &leaders));
     findings.extend(finding);
 
+    // A hung member still names its last leader.
+    let is_leader_doubtful = current()
+        .filter(|(member, _)| member.claims_to_serve())
+        .all(|(member, _)| matches!(member.probe, Some(Err(_))));
+
     // Report each member that is cut off from an existing leader.
     for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
         if trust::is_affected(diagnostics, member) || withholds_vote(member) {
+            continue;
+        }
+
+        if is_leader_doubtful {
+            let problem = "this member has no leader, and those that name one fail their reads";
+            let remedy = "check the disks and the peer links of those members first";
+            findings.push(member.finding(Critical, "leader", problem, remedy));
             continue;
         }
 
@@ -1622,6 +1634,19 @@ mod tests {
 
             let remedy = remedy_for(&diagnostics, "priority").unwrap();
             assert!(remedy.starts_with(advice), "{remedy}");
+        }
+    }
+
+    #[test]
+    fn member_is_not_cut_off_if_all_others_fail_their_probes() {
+        let mut diagnostics = cluster(3);
+        lose_leader(&mut diagnostics.members[..1]);
+
+        for (index, is_cut_off) in [(1, true), (2, false)] {
+            diagnostics.members[index].probe = Some(Err("context deadline exceeded".into()));
+
+            let finding = diagnose(&diagnostics).remove(0);
+            assert_eq!(finding.problem.contains("cut off"), is_cut_off, "{finding:?}");
         }
     }
 
