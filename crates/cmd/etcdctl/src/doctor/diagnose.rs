@@ -380,7 +380,13 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
         );
         Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))
     } else if has_no_status && let Some(member) = diagnostics.current().find(|m| m.needs_login) {
-        let (cause, remedy) = member.failure().unwrap_or_default();
+        let (mut cause, mut remedy) = member.failure().unwrap_or_default();
+        let has_user = diagnostics.connection_flags.contains(" --user=");
+        if has_user && cause == "authentication is enabled" {
+            cause = "the login did not complete";
+            remedy = "a login needs a working quorum; check the members' /readyz and their logs";
+        }
+
         let problem = format!("the cluster responds, but could not be checked: {cause}");
         Some(cluster_finding(Critical, "auth", problem, remedy))
     } else if has_no_status && is_stalled {
@@ -1647,6 +1653,21 @@ mod tests {
 
             let finding = diagnose(&diagnostics).remove(0);
             assert_eq!(finding.problem.contains("cut off"), is_cut_off, "{finding:?}");
+        }
+    }
+
+    #[test]
+    fn user_flag_is_suggested_only_if_it_is_missing() {
+        for (flags, is_suggested) in [("", true), (" --user=root", false)] {
+            let state = Err("authentication is enabled; pass --user=NAME".into());
+            let diagnostics = Diagnostics {
+                members: vec![Member { state, needs_login: true, ..Member::default() }],
+                connection_flags: flags.into(),
+                ..Diagnostics::default()
+            };
+
+            let remedy = remedy_for(&diagnostics, "auth").unwrap();
+            assert_eq!(remedy.contains("pass --user"), is_suggested, "{remedy}");
         }
     }
 
