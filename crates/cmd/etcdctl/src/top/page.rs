@@ -68,8 +68,8 @@ impl Page {
         // Several problems may not fit on the screen, so the summary names them all.
         let mut summary = summary(now);
         if problems.len() > 1 {
-            let checks = Vec::from_iter(problems.iter().map(|finding| finding.check));
-            let text = format!("{} problems: {};", checks.len(), checks.join(", "));
+            let checks = join_distinct(problems.iter().map(|finding| finding.check));
+            let text = format!("{} problems: {checks};", problems.len());
             summary.insert(0, Span::styled(text, WARNING));
         }
 
@@ -388,6 +388,12 @@ fn latency(seconds: f64) -> String {
     if seconds.is_finite() { format!("{:.0}ms", seconds * 1e3) } else { ">8s".into() }
 }
 
+/// Joins `names` in their order, without repeating any.
+fn join_distinct<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let mut seen = std::collections::BTreeSet::new();
+    Vec::from_iter(names.filter(|name| seen.insert(*name))).join(", ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -523,5 +529,10 @@ mod tests {
         page.expire(now.at + 2 * interval, interval);
         assert!(!has_green(&page));
         assert!(page.to_text(80).contains("this page is 60 s old"));
+    }
+
+    #[test]
+    fn summary_names_each_check_once() {
+        assert_eq!(join_distinct(["stall", "leader", "stall"].into_iter()), "stall, leader");
     }
 }
