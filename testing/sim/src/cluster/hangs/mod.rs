@@ -408,6 +408,10 @@ impl Driver {
     }
 
     fn send_large_entry(&mut self, leader: u64) -> Result<(), String> {
+        for writer in self.world.writers.values_mut() {
+            writer.awaits_transfer = true;
+        }
+
         let mut followers = self.ids.clone();
         followers.retain(|id| *id != leader);
         if self.rng.one_in(3) {
@@ -529,7 +533,8 @@ impl Driver {
 
     fn has_stalls(&self) -> bool {
         let mut processes = self.world.nodes.values().filter_map(|node| node.process.as_ref());
-        processes.any(|process| !process.member.stalls().is_empty())
+        processes
+            .any(|process| process.member.stall().is_some() || !process.member.stalls().is_empty())
     }
 
     /// Runs until all members are ready, serve the writes that they get, and know of no stall.

@@ -14,6 +14,8 @@ pub type Writers = BTreeMap<u64, Writer>;
 /// What the client of one member has seen.
 #[derive(Debug, Default)]
 pub struct Writer {
+    /// Whether writes wait behind a large entry that advances, which must fail no probe.
+    pub awaits_transfer: bool,
     /// Time of the latest successful write.
     pub served_us: u64,
     /// Time at which the latest successful probe began.
@@ -48,7 +50,7 @@ impl Writer {
     /// Records the success of a probe that began at `sent_us`.
     pub fn on_ready(&mut self, sent_us: u64, now_us: u64) {
         self.ready_us = self.ready_us.max(sent_us);
-        if self.is_starved(sent_us) {
+        if self.is_starved(sent_us) && !self.awaits_transfer {
             self.claimed_us.get_or_insert(now_us);
         }
     }
