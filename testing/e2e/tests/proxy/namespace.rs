@@ -48,7 +48,7 @@ async fn console_stays_in_the_namespace_when_the_proxy_stops() {
 
     drop(setup.proxy);
     let deadline = Instant::now() + RPC_TIMEOUT;
-    while !overview()["id"].is_null() {
+    while overview()["lastKnown"].is_null() {
         assert!(Instant::now() < deadline, "the console still reaches the cluster");
         std::thread::park_timeout(Duration::from_millis(50));
     }
