@@ -199,10 +199,9 @@ impl Rejected {
         Rejected { error, server_name, names: peer_cert_names(stream), disconnected: false }
     }
 
-    /// Returns whether the handshake timed out, or was evicted before it began.
+    /// Returns whether the handshake timed out.
     pub fn was_silent(&self) -> bool {
-        self.error == EVICTED_MESSAGE
-            || self.error == format_error(&io::Error::from(io::ErrorKind::TimedOut))
+        self.error == format_error(&io::Error::from(io::ErrorKind::TimedOut))
     }
 
     /// Logs the rejection in Go etcd's format. `endpoint` is `client` or `peer`.
