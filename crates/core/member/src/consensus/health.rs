@@ -167,6 +167,8 @@ pub struct Health {
     proposals: Timer,
     /// Time until which proposals count as pending, which bridges the pauses between retries.
     proposing_until_ms: u64,
+    /// The progress of `proposals` when a client last gave up, which outlasts longer pauses.
+    progress_at_loss: Option<u64>,
     /// A position in the log that the oldest unanswered proposal would precede, had it arrived.
     proposal_bound: LogPosition,
     /// Number of ticks in which this member has made progress that it cannot acknowledge yet.
@@ -389,7 +391,11 @@ impl Health {
 
         // A Go etcd leader does not announce the end of its log, so any transfer may hold them.
         let transfers = if self.leader_last == LogIndex(0) { self.bulk_received } else { 0 };
-        self.proposals.tick(elapsed_ms, is_pending.then_some(self.own_entries + transfers));
+        let progress = self.own_entries + transfers;
+        if !is_pending && !is_outage && self.proposals.waited_ms >= timeout_ms {
+            self.progress_at_loss = self.proposals.progress;
+        }
+        self.proposals.tick(elapsed_ms, is_pending.then_some(progress));
 
         // A proposal reaches the log in half a timeout. If it has, this member is merely behind.
         if self.proposals.waited_ms < timeout_ms / 2 {
@@ -397,8 +403,10 @@ impl Health {
             self.proposal_bound = LogPosition { term: self.term, index };
         }
 
-        // One lost proposal is pending for one and a half timeouts, and is no stall.
-        let is_overdue = self.proposals.waited_ms >= timeout_ms * 7 / 4;
+        // One lost proposal is pending for one and a half timeouts, and is no stall. Two are.
+        let is_repeated = self.progress_at_loss == Some(progress);
+        let limit_ms = if is_repeated { timeout_ms } else { timeout_ms * 7 / 4 };
+        let is_overdue = self.proposals.waited_ms >= limit_ms;
         (is_overdue && cx.applied_position() >= self.proposal_bound).then_some(Stall::Proposals)
     }
 
