@@ -214,8 +214,7 @@ impl<M: MemberApi> ActiveCall<M> {
 
                 Step::AwaitingMember(receiver, memory) => {
                     self.messages.discard_available(cx);
-                    let result =
-                        ready!(Pin::new(receiver).poll(cx)).unwrap_or(Err(api::Error::Stopped));
+                    let result = ready!(Pin::new(receiver).poll(cx));
                     let reservation = memory.lock().take();
 
                     self.note_member_response(&result);

@@ -191,7 +191,7 @@ impl<M: MemberApi> Stream for KeepAlive<M> {
             };
         };
 
-        let result = ready!(Pin::new(first).poll(cx)).unwrap_or(Err(api::Error::Stopped));
+        let result = ready!(Pin::new(first).poll(cx));
         this.pending.pop_front();
 
         Poll::Ready(Some(match result {

@@ -8,10 +8,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use member::access::Origin;
-use member::{Principal, Request, Response};
+use member::{Outcome, Principal, Request};
 use metrics::MemberStats;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::task::{Context, Poll};
 use store::watch::Burst;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -68,8 +70,39 @@ impl Caller {
     }
 }
 
-/// Receives the result of a unary call. A dropped sender means that the member stopped.
-pub type ResponseReceiver = oneshot::Receiver<Result<Response, api::Error>>;
+/// Receives the result of a unary call. Dropping it cancels the call.
+pub struct ResponseReceiver {
+    result: oneshot::Receiver<Outcome>,
+    failure: Option<BoxFuture<'static, api::Error>>,
+}
+
+impl ResponseReceiver {
+    /// Creates a receiver and its sender. A dropped sender means that the member has stopped.
+    pub fn channel() -> (oneshot::Sender<Outcome>, ResponseReceiver) {
+        let (sender, result) = oneshot::channel();
+        (sender, ResponseReceiver { result, failure: None })
+    }
+
+    /// Makes the call fail if `failure` completes before the result arrives.
+    pub fn or_fail(self, failure: impl Future<Output = api::Error> + Send + 'static) -> Self {
+        ResponseReceiver { failure: Some(Box::pin(failure)), ..self }
+    }
+}
+
+impl Future for ResponseReceiver {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
+        if let Poll::Ready(result) = Pin::new(&mut self.result).poll(cx) {
+            return Poll::Ready(result.unwrap_or(Err(api::Error::Stopped)));
+        }
+
+        match &mut self.failure {
+            Some(failure) => failure.as_mut().poll(cx).map(Err),
+            None => Poll::Pending,
+        }
+    }
+}
 
 /// The messages of a finite stream, produced only when the transport polls for them. An error ends
 /// the stream.

@@ -51,7 +51,7 @@ impl<M: MemberApi> Services<M> {
         // Each of the requests that a service makes has its own reservation.
         let memory = caller.memory.map(|memory| CallMemory::new(&memory.owner()));
         let caller = Caller { reads_ranges_in_parts: false, memory: memory.clone(), ..caller };
-        let response = self.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))?;
+        let response = self.call(caller, request).await?;
 
         match response {
             Response::LargeRange(encoded) => {

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::sync::oneshot;
 use tonic::Code;
 
 /// Maximum bytes of a key in an attribute. It keeps a batch of 512 spans below a collector's
@@ -162,10 +161,10 @@ fn txn_span(parent: &dyn Span, r: &pb::TxnRequest) -> Box<dyn Span> {
 
 /// Passes the member's response on, and ends `span` when it arrives or the call is canceled.
 pub(crate) fn end_on_response(span: Box<dyn Span>, response: ResponseReceiver) -> ResponseReceiver {
-    let (mut sender, receiver) = oneshot::channel();
+    let (mut sender, receiver) = ResponseReceiver::channel();
     tokio::spawn(async move {
         let result = tokio::select! {
-            result = response => result.unwrap_or(Err(api::Error::Stopped)),
+            result = response => result,
             () = sender.closed() => return span.record_error("context canceled"),
         };
 

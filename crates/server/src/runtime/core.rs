@@ -247,6 +247,7 @@ impl Core {
         self.shared.status.set_learner(self.member.is_learner());
         self.host.on_role(self.member.is_learner());
 
+        self.shared.status.set_may_block(!self.member.is_pipelined());
         if self.member.is_pipelined()
             && let Err(e) = self.wal.spawn_thread(&self.inbox_sender, &self.shared.lifecycle)
         {

@@ -19,6 +19,7 @@ pub struct Status {
     stall: Mutex<Option<Stall>>,
     /// The stage that the core thread has entered last, and when.
     stage: Mutex<Option<(Stall, Instant)>>,
+    may_block: AtomicBool,
     /// Whether this member is a learner.
     learner: AtomicBool,
     /// Whether this member was started as a replica.
@@ -50,6 +51,7 @@ impl Status {
             wait: Mutex::new(member.wait()),
             stall: Mutex::default(),
             stage: Mutex::default(),
+            may_block: AtomicBool::new(!member.is_pipelined()),
             learner: AtomicBool::new(member.is_learner()),
             is_replica: member.is_replica(),
             healthy: watch::Sender::new(true),
@@ -97,16 +99,25 @@ impl Status {
         *self.wait.lock() = wait;
     }
 
-    /// Returns [`Member::stall`], or the stage in which the core thread has been blocked for a
-    /// request timeout. A lone member syncs and applies on that thread, so its timers stop too.
+    /// Returns [`Member::stall`], unless the core thread is blocked and cannot update it.
     pub fn stall(&self) -> Option<Stall> {
-        let entered = *self.stage.lock();
-        match entered {
-            Some((stage, since)) if since.elapsed() >= self.timeout && !self.is_core_stuck() => {
-                Some(stage)
-            }
-            _ => *self.stall.lock(),
-        }
+        self.blocked_stage().or_else(|| *self.stall.lock())
+    }
+
+    /// Returns the stage in which the core thread has been blocked for a request timeout.
+    pub fn blocked_stage(&self) -> Option<Stall> {
+        let (stage, since) = (*self.stage.lock())?;
+        (since.elapsed() >= self.timeout && !self.is_core_stuck()).then_some(stage)
+    }
+
+    /// Returns whether the core thread itself syncs and applies, as that of a lone member with few
+    /// CPUs does. A hung disk then stops the member's timers too.
+    pub fn may_block(&self) -> bool {
+        self.may_block.load(Ordering::Relaxed)
+    }
+
+    pub fn set_may_block(&self, value: bool) {
+        self.may_block.store(value, Ordering::Relaxed);
     }
 
     pub fn set_stall(&self, stall: Option<Stall>) {

@@ -82,7 +82,7 @@ struct StubMember {
 
 impl MemberApi for StubMember {
     fn call(&self, _: Caller, _: Request) -> ResponseReceiver {
-        let (sender, response) = oneshot::channel();
+        let (sender, response) = ResponseReceiver::channel();
         drop(sender.send(Err(api::Error::Stopped)));
         response
     }

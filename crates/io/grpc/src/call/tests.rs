@@ -17,7 +17,7 @@ use member::{Request, Response as MemberResponse};
 use prost::Message as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
@@ -33,7 +33,7 @@ pub(crate) struct FakeMember {
 
 impl MemberApi for FakeMember {
     fn call(&self, _: Caller, request: Request) -> ResponseReceiver {
-        let (out, receiver) = oneshot::channel();
+        let (out, receiver) = ResponseReceiver::channel();
         let result = match request {
             Request::Range(r) => Ok(MemberResponse::Range(pb::RangeResponse {
                 count: r.key.len() as i64,

@@ -151,7 +151,7 @@ async fn unhealthy_reason<M: MemberApi>(
 
 /// Performs an internal read to check that the member can serve requests.
 async fn read<M: MemberApi>(member: &M, serializable: bool) -> Result<(), String> {
-    match member.probe(serializable).await.unwrap_or(Err(api::Error::Stopped)) {
+    match member.probe(serializable).await {
         Ok(MemberResponse::Range(_) | MemberResponse::LargeRange(_)) => Ok(()),
         Ok(other) => Err(format!("unexpected response to the health check read: {other:?}")),
         Err(e) => Err(e.message().to_owned()),

@@ -33,10 +33,14 @@ use std::time::Duration;
 use store::Cost;
 use store::auth::AccessType;
 use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Extra time beyond the request timeout that a network thread waits for a keepalive or a probe. It
 /// lets the core thread's more specific error arrive before the network thread's generic timeout.
 const DEADLINE_GRACE: Duration = Duration::from_secs(1);
+
+/// Interval at which a waiting probe or an overdue request checks for a stall.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum time that a write waits for its prefetch. It leaves most of the 5 s that clients usually
 /// allow.
@@ -224,17 +228,17 @@ impl Handler {
         principal: Principal,
         request: Request,
     ) -> Result<Response, api::Error> {
-        let (out, response) = oneshot::channel();
+        let (out, response) = ResponseReceiver::channel();
         let responder = Responder::unary(out, self.worker);
         self.send(responder, principal, request);
-        response.await.unwrap_or(Err(api::Error::Stopped))
+        response.or_fail(self.timeout_if_blocked()).await
     }
 
     /// Renews a lease, with a deadline that is enforced on the network thread. Keepalive streams
     /// have no client deadline, so a client of a member whose core is blocked would otherwise wait
     /// until its leases expire instead of failing over.
     fn keep_alive(&self, caller: Caller, request: Request) -> ResponseReceiver {
-        let (out, renewed) = oneshot::channel();
+        let (out, renewed) = ResponseReceiver::channel();
         let responder = Responder::for_client(out, self.worker, &caller, &request);
 
         // Go etcd's `beforeCheckpointInLeaseRenew` failpoint pauses a lease renewal so that a
@@ -253,25 +257,47 @@ impl Handler {
             self.admit(caller, responder, request);
         }
 
-        self.with_deadline(renewed)
+        let deadline = self.deadline();
+        renewed.or_fail(async move {
+            sleep_until(deadline).await;
+            api::Error::Timeout
+        })
     }
 
-    /// Makes `pending` fail after the request timeout, even if the core thread is blocked.
-    fn with_deadline(&self, pending: ResponseReceiver) -> ResponseReceiver {
-        let (out, response) = oneshot::channel();
-        let pending = tokio::time::timeout(self.shared.limits.timeout + DEADLINE_GRACE, pending);
-        tokio::spawn(async move {
-            let outcome = match pending.await {
-                Ok(outcome) => outcome.unwrap_or(Err(api::Error::Stopped)),
-                Err(_) => Err(api::Error::Timeout),
-            };
-            let _ = out.send(outcome);
-        });
-        response
+    /// Returns the time by which the core thread should have timed out a request that starts now.
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.shared.limits.timeout + DEADLINE_GRACE
+    }
+
+    /// Times out a request in place of a core thread that waits for its disk.
+    fn timeout_if_blocked(&self) -> impl Future<Output = api::Error> + use<> {
+        let shared = self.shared.clone();
+        async move {
+            sleep(shared.limits.timeout).await;
+            while shared.status.blocked_stage().is_none() {
+                sleep(STALL_POLL_INTERVAL).await;
+            }
+            api::Error::Timeout
+        }
+    }
+
+    /// Ends a linearizable probe as soon as a stall explains its wait, or else at the deadline.
+    fn probe_failure(&self) -> impl Future<Output = api::Error> + use<> {
+        let shared = self.shared.clone();
+        let deadline = self.deadline();
+        async move {
+            while Instant::now() < deadline {
+                sleep(STALL_POLL_INTERVAL).await;
+                if let Some(stall) = shared.status.stall() {
+                    return api::Error::Other(stall.to_string().into());
+                }
+            }
+            api::Error::Timeout
+        }
     }
 
     fn log_in(&self, caller: &Caller, request: pb::AuthenticateRequest) -> ResponseReceiver {
-        let (mut out, response) = oneshot::channel();
+        let (mut out, response) = ResponseReceiver::channel();
         let handler = self.clone();
         let tracker = self.track_login(caller, &request.name);
 
@@ -297,7 +323,11 @@ impl grpc::MemberApi for Handler {
             return self.keep_alive(caller, request);
         }
 
-        let (out, response) = oneshot::channel();
+        let (out, mut response) = ResponseReceiver::channel();
+        if self.shared.status.may_block() && has_timeout(&request) {
+            response = response.or_fail(self.timeout_if_blocked());
+        }
+
         let responder = Responder::for_client(out, self.worker, &caller, &request);
         self.admit(caller, responder, request);
         response
@@ -429,7 +459,7 @@ impl grpc::MemberApi for Handler {
     }
 
     fn probe(&self, serializable: bool) -> ResponseReceiver {
-        let (out, response) = oneshot::channel();
+        let (out, response) = ResponseReceiver::channel();
         let responder = Responder::unary(out, self.worker);
 
         // A serializable read bypasses the core thread, so it would succeed.
@@ -460,7 +490,7 @@ impl grpc::MemberApi for Handler {
         };
 
         self.dispatch(responder, Principal::Member, Request::Range(range));
-        if serializable { response } else { self.with_deadline(response) }
+        if serializable { response } else { response.or_fail(self.probe_failure()) }
     }
 
     fn stats(&self) -> MemberStats {
@@ -508,6 +538,16 @@ impl grpc::MemberApi for Handler {
 
     fn identity(&self) -> Identity {
         self.identity
+    }
+}
+
+/// Returns whether Go etcd fails `request` after the request timeout.
+fn has_timeout(request: &Request) -> bool {
+    match request {
+        Request::Range(range) => !range.serializable,
+        Request::Compact(compact) => !compact.physical,
+        Request::Defragment(_) | Request::Hash(_) | Request::HashKv(_) => false,
+        _ => true,
     }
 }
 
