@@ -4,6 +4,7 @@ use super::harness::*;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{LogIndex, MemberId};
+use disk::Fault;
 use member::status::PeerStatus;
 use member::{Action, Input, IoProgress, PRIORITY_PAUSE_MS, Request, Response, Stall, Stalls};
 use std::collections::BTreeMap;
@@ -16,7 +17,10 @@ const DETECTION_MS: u64 = REQUEST_TIMEOUT_MS + 5 * TICK_MS;
 
 /// Returns a connected cluster of three members, which member 1 leads.
 fn start() -> Cluster {
-    let mut cluster = Cluster::new(&ALL);
+    connect_and_elect(Cluster::new(&ALL))
+}
+
+fn connect_and_elect(mut cluster: Cluster) -> Cluster {
     let leader = cluster.leader();
     cluster.connect_all();
 
@@ -56,6 +60,15 @@ fn drop_large(cluster: &mut Cluster, links: &'static [(u64, u64)]) {
         let is_large = message.entries.iter().any(|entry| entry.data.len() >= 1400);
         !(is_large && links.contains(&(message.from.0, message.to.0)))
     });
+}
+
+/// Drops messages so that no entry arrives, and only member 1 can win an election.
+fn drop_appends_and_rivals(message: &mut Message) -> bool {
+    match message.kind {
+        MessageType::MsgApp => false,
+        MessageType::MsgPreVote => message.from == MemberId(1),
+        _ => true,
+    }
 }
 
 /// Removes the fields of a heartbeat that Go etcd neither sets nor reads.
@@ -136,6 +149,38 @@ fn hung_follower_is_known_to_all_and_only_it_is_not_ready() {
 }
 
 #[test]
+fn hung_backend_is_a_stall_while_its_memory_is_full() {
+    let mut cluster = Cluster::new(&[]);
+    for id in ALL {
+        cluster.max_unwritten_bytes = if id == 2 { 100_000 } else { usize::MAX };
+        cluster.add(id, &ALL);
+    }
+    let mut cluster = connect_and_elect(cluster);
+
+    let hung = IoProgress { bulk_received: 0, disk_wait_ms: REQUEST_TIMEOUT_MS };
+    cluster.handle(2, Input::Io(hung));
+    assert_stable_for(&mut cluster, ELECTION_MS);
+
+    for _ in 0..60 {
+        cluster.call(1, large_put()).unwrap();
+    }
+    cluster.advance(DETECTION_MS);
+    assert_eq!(stalls(&cluster), [None, Some(Stall::Backend), None]);
+    for node in cluster.nodes.values() {
+        assert_eq!(node.member.stalls(), &Stalls::from([(MemberId(2), Stall::Backend)]));
+    }
+
+    // The flush that has hung predates the puts, so only a later one frees their memory.
+    cluster.handle(2, Input::Io(IoProgress::default()));
+    for _ in 0..10 {
+        cluster.run_jobs();
+        cluster.advance(ELECTION_MS);
+    }
+    assert_stable_for(&mut cluster, ELECTION_MS);
+    cluster.put(2, "k");
+}
+
+#[test]
 fn no_member_is_ready_while_both_followers_hang() {
     let mut cluster = start();
     cluster.stalled.extend([2, 3]);
@@ -178,15 +223,27 @@ fn leader_that_receives_no_proposals_steps_down() {
 }
 
 #[test]
-fn step_downs_pause_campaigns_and_back_off() {
+fn overloaded_leader_that_drops_proposals_does_not_step_down() {
     let mut cluster = start();
 
-    // No entry arrives, and only member 1 can win an election.
-    cluster.filter = Box::new(|message| match message.kind {
-        MessageType::MsgApp => false,
-        MessageType::MsgPreVote => message.from == MemberId(1),
-        _ => true,
-    });
+    // Block the leadership transfer that a full disk causes.
+    cluster.filter = Box::new(|message| message.kind != MessageType::MsgTimeoutNow);
+    cluster.node(1).disk.inject(Fault::Full(0));
+    let is_full = (0..200).any(|_| cluster.call(1, large_put()) == Err(api::Error::NoSpace));
+    assert!(is_full);
+
+    write_for(&mut cluster, 30);
+    assert_eq!(cluster.node(1).member.stats().counters.actions.get(Action::StepDown), 0);
+    assert!(leads(&cluster, 1));
+
+    let followers = [2, 3].map(|id| (MemberId(id), Stall::Proposals));
+    assert_eq!(cluster.node(1).member.stalls(), &Stalls::from(followers));
+}
+
+#[test]
+fn step_downs_pause_campaigns_and_back_off() {
+    let mut cluster = start();
+    cluster.filter = Box::new(drop_appends_and_rivals);
     cluster.submit(1, put("k"));
 
     for timeouts in [1, 2, 4, 4] {
@@ -196,6 +253,21 @@ fn step_downs_pause_campaigns_and_back_off() {
         let pause_ms = advance_until(&mut cluster, |cluster| leads(cluster, 1));
         assert!((5 * ELECTION_MS..8 * ELECTION_MS).contains(&pause_ms), "{pause_ms}");
     }
+}
+
+#[test]
+fn campaigns_do_not_pause_if_the_others_cannot_elect_a_leader() {
+    let mut cluster = start();
+    cluster.isolated.insert(3);
+    cluster.handle(1, Input::ActivePeers(BTreeMap::from([(MemberId(2), 0)])));
+
+    cluster.filter = Box::new(drop_appends_and_rivals);
+    cluster.submit(1, put("k"));
+    advance_until(&mut cluster, |cluster| !leads(cluster, 1));
+    assert_eq!(cluster.node(1).member.stats().counters.actions.get(Action::StepDown), 1);
+
+    let pause_ms = advance_until(&mut cluster, |cluster| leads(cluster, 1));
+    assert!(pause_ms < 4 * ELECTION_MS, "{pause_ms}");
 }
 
 #[test]
@@ -386,6 +458,26 @@ fn hung_follower_rarely_responds_to_a_go_leader() {
     cluster.stalled.clear();
     cluster.advance(ELECTION_MS);
     assert!(responses.try_iter().count() > 5, "it should respond to each heartbeat again");
+}
+
+#[test]
+fn follower_with_lost_proposals_responds_to_a_go_leader_that_commits() {
+    let mut cluster = start();
+    let (sender, responses) = std::sync::mpsc::channel();
+    cluster.filter = Box::new(move |message| {
+        match (message.from.0, message.kind) {
+            (2, MessageType::MsgProp) => return false,
+            (2, MessageType::MsgHeartbeatResp) => sender.send(()).unwrap(),
+            _ => {}
+        }
+        strip_evidence(message)
+    });
+
+    for _ in 0..30 {
+        write_for(&mut cluster, 1);
+        assert!(responses.try_iter().count() > 5, "it should respond to each heartbeat");
+    }
+    assert_eq!(stalls(&cluster), [None, Some(Stall::Proposals), None]);
 }
 
 /// Member 1 still commits with member 3, but the only working majority is members 2 and 3.
