@@ -386,6 +386,28 @@ fn one_lost_proposal_is_no_stall() {
 }
 
 #[test]
+fn second_lost_proposal_of_an_infrequent_writer_is_a_stall() {
+    const WRITE_INTERVAL_MS: u64 = 20_000;
+
+    let mut cluster = start();
+    cluster.filter = Box::new(|message| message.kind != MessageType::MsgProp);
+
+    let first = cluster.submit(2, put("k"));
+    assert_stable_for(&mut cluster, WRITE_INTERVAL_MS);
+    assert!(cluster.responses[&first].is_err());
+
+    let second = cluster.submit(2, put("k"));
+    cluster.advance(DETECTION_MS);
+    assert!(cluster.responses[&second].is_err());
+    assert_eq!(stalls(&cluster), [None, Some(Stall::Proposals), None]);
+
+    cluster.filter = Box::new(|_| true);
+    cluster.put(2, "k");
+    cluster.advance(ELECTION_MS);
+    assert_stable_for(&mut cluster, ELECTION_MS);
+}
+
+#[test]
 fn slow_syncs_of_both_followers_are_no_stall() {
     let mut cluster = start();
 
