@@ -10,6 +10,9 @@ use oxetcd_e2e::{request, web};
 use prost::Message as _;
 
 const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
+const FAILED_PUTS: &str = "grpc_server_handled_total{grpc_code=\"Unavailable\",grpc_method=\"Put\",\
+                           grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}";
+const HUNG_DISK_WARNING: &str = "a disk write or sync has not returned";
 
 fn start(dir: &TempDir, members: usize, cpus: usize) -> TestCluster {
     TestCluster::bootstrap_with(&vec![oxetcd_binary(); members], dir.path(), |_, mut launch| {
@@ -86,15 +89,37 @@ async fn single_member_pipelines_only_with_enough_cpus() {
 #[tokio::test(flavor = "multi_thread")]
 async fn pipelined_member_is_not_ready_while_its_wal_hangs() {
     oxetcd_e2e::long_test!();
-    let dir = TempDir::for_cluster("hung-wal");
-    let cluster = start(&dir, 1, 4);
+    check_lone_member_with_hung_wal(4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unpipelined_member_is_not_ready_while_its_wal_hangs() {
+    check_lone_member_with_hung_wal(2).await;
+}
+
+async fn check_lone_member_with_hung_wal(cpus: usize) {
+    let dir = TempDir::for_cluster(&format!("hung-wal-{cpus}"));
+    let cluster = start(&dir, 1, cpus);
     let address = cluster.server(0).client_address();
     let is_ready = || web::send(&address, "GET", "/readyz", &[], "").status == 200;
     cluster.put(0, "k").await.unwrap();
 
     let Some(hang) = Injection::hung_syncs(cluster.server(0)) else { return };
-    cluster.put(0, "k").await.unwrap_err();
+
+    // This client sends no deadline.
+    let failure = cluster.put(0, "k").await.unwrap_err();
+    assert_eq!(failure.message(), "etcdserver: request timed out");
     cluster.wait_until("the member is not ready", async || !is_ready()).await;
+
+    let is_logged = async || cluster.server(0).log().contains(HUNG_DISK_WARNING);
+    cluster.wait_until("the hang is logged", is_logged).await;
+    assert!(cluster.metric(0, "oxetcd_disk_pending_sync_seconds") > 0.0);
+
+    // Upstream's `etcdNoLeader` and `etcdHighNumberOfFailedGRPCRequests` alerts need these values.
+    assert_eq!(cluster.metric(0, "etcd_server_has_leader"), 0.0);
+    cluster
+        .wait_until("the failure is counted", async || cluster.metric(0, FAILED_PUTS) > 0.0)
+        .await;
 
     drop(hang);
     cluster.wait_until("the member is ready", async || is_ready()).await;
