@@ -3,6 +3,7 @@
 //! * If a majority has working disks and links, writes resume at all members of one such majority.
 //! * A member at which no write has succeeded for 15 s is not ready, and the doctor fails and names
 //!   a suspect.
+//! * If the disks of a majority hang, the condition of upstream's `etcdNoLeader` alert holds.
 //! * Liveness probes pass throughout, and all members recover when the hangs end.
 //!
 //! Disk hangs require `strace`. Link hangs require root and `ip`. To repeat a generated case, set
@@ -237,9 +238,16 @@ impl<'a> Trial<'a> {
     async fn observe(&self) {
         let start = Instant::now();
         let mut diagnosed = [false; MEMBERS.len()];
+        let mut leaderless = MEMBERS.to_vec();
 
         while start.elapsed() < HANG_DURATION || self.awaits_writes(start + HANG_DURATION) {
             self.assert_alive();
+
+            // The alert fires only if its condition holds for one member without interruption.
+            if self.has_hung_majority() && start.elapsed() >= REPORT_AFTER {
+                leaderless.retain(|n| self.cluster.metric(*n, "etcd_server_has_leader") == 0.0);
+                assert!(!leaderless.is_empty(), "etcdNoLeader would not fire {}", self.context());
+            }
 
             for n in MEMBERS {
                 if self.last_write(n).elapsed() < REPORT_AFTER {
@@ -254,6 +262,10 @@ impl<'a> Trial<'a> {
             }
             self.poll_again(start + HANG_DURATION, "writes did not resume at a majority").await;
         }
+    }
+
+    fn has_hung_majority(&self) -> bool {
+        self.hangs.iter().filter(|hang| matches!(hang, Hang::Disk(_))).count() > MEMBERS.len() / 2
     }
 
     /// Returns whether there are working majorities, but each has a member that has not completed a
