@@ -1672,6 +1672,17 @@ mod tests {
     }
 
     #[test]
+    fn stalled_majority_is_not_also_unreachable() {
+        let mut diagnostics = cluster(3);
+        diagnostics.members[1].state = Err("no response".into());
+        diagnostics.members[2].state = Err("no response".into());
+        export(&mut diagnostics, 0, &[2, 3].map(|id| stalled(id, "wal")).concat());
+
+        let expected = ["m2", "m3"].map(|name| one(Critical, "stall", name)).concat();
+        assert_eq!(finding_keys(&diagnostics), expected);
+    }
+
+    #[test]
     fn failed_probe_is_critical() {
         let mut diagnostics = cluster(3);
         diagnostics.members[1].probe = Some(Err("context deadline exceeded".into()));

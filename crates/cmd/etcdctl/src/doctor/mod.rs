@@ -93,7 +93,7 @@ impl Member {
     /// status, returns `running` or `down` if its peers know, and otherwise `unreachable`.
     pub fn role(&self) -> &'static str {
         match &self.state {
-            Err(_) if self.needs_login => "running",
+            Err(_) if self.needs_login || self.stall.is_some() => "running",
             Err(_) => match self.liveness {
                 Liveness::Connected => "running",
                 Liveness::Disconnected(_) => "down",
@@ -112,9 +112,9 @@ impl Member {
         self.state.is_ok() && self.direct_error.is_none()
     }
 
-    /// Returns whether the member has reported its status, or a peer is connected to it.
+    /// Returns whether the member has reported its status, is stalled, or has a connected peer.
     pub fn is_running(&self) -> bool {
-        self.state.is_ok() || self.liveness == Liveness::Connected
+        self.state.is_ok() || self.stall.is_some() || self.liveness == Liveness::Connected
     }
 
     /// Returns whether the member's metrics show that it runs Go etcd.

@@ -138,11 +138,12 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 
         if member.is_listed && member.name.is_empty() {
             findings.push(unstarted(member));
-        } else if member.is_running() {
+        } else if member.is_running() && member.stall.is_none() {
             hidden.push(member);
         } else if let Some(finding) = without_usable_data(diagnostics, member) {
             findings.push(finding);
         } else if is_voter && covers_voters
+            || member.stall.is_some()
             || member.needs_login && covers_logins
             || is_leaderless_by_metrics(member)
             || trust::is_affected(diagnostics, member)
