@@ -179,6 +179,10 @@ const QUORUM_REMEDY: &str = "start the members that are down; only if they are p
                              run etcdctl cluster recover (with Go etcd, stop the remaining members \
                              and pass all their data directories to etcdutl recover)";
 
+/// Remedy for a majority that runs but does not work. A recovery would discard its data.
+const HUNG_QUORUM_REMEDY: &str =
+    "a majority of the processes still runs; check their disks, their logs and their peer links";
+
 /// Finds two groups with the same cluster ID and different leaders, where one group does not list
 /// the other group's leader.
 fn split_brain(diagnostics: &Diagnostics) -> Option<Finding> {
@@ -315,6 +319,12 @@ pub(super) fn is_leaderless_by_metrics(member: &Member) -> bool {
     member.state.is_err() && has_leader() == Some(0.0)
 }
 
+/// Returns whether the member's metrics show that it forms a majority with its connected peers.
+fn is_connected_to_majority(member: &Member) -> bool {
+    let peers = member.metric("etcd_network_active_peers").unwrap_or(0.0);
+    member.metric("etcd_network_known_peers").is_some_and(|all| peers + 1.0 > all / 2.0)
+}
+
 /// Checks that the cluster has a quorum and a leader, and that no member is cut off from it.
 fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let current =
@@ -374,11 +384,13 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
 
     if has_no_status && !leaderless.is_empty() && !is_stalled {
         let problem = format!(
-            "{} is running but has no leader: a majority of the voters is down or unreachable, \
-             and may still be serving. Without a leader, it gives no further details",
+            "{} is running but has no leader: a majority of the voters is stalled, down or \
+             unreachable, and may still be serving. Without a leader, it gives no further details",
             leaderless.join(", ")
         );
-        Some(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY))
+        let is_hung = diagnostics.current().any(is_connected_to_majority);
+        let remedy = if is_hung { HUNG_QUORUM_REMEDY } else { QUORUM_REMEDY };
+        Some(cluster_finding(Critical, "quorum", problem, remedy))
     } else if has_no_status && let Some(member) = diagnostics.current().find(|m| m.needs_login) {
         let (mut cause, mut remedy) = member.failure().unwrap_or_default();
         let has_user = diagnostics.connection_flags.contains(" --user=");
@@ -436,6 +448,16 @@ fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
     // A member that rejects a certificate is running, and may well have a quorum with the others.
     if silent().any(|member| trust::is_affected(diagnostics, member)) {
         return None;
+    }
+
+    // A hung process still serves its metrics, or keeps its peer connections.
+    let hung = silent().filter(|member| {
+        member.metric("etcd_server_has_leader").is_some()
+            || diagnostics.current().any(|peer| peer.is_connected_to(member.id) == Some(true))
+    });
+    if up + hung.count() >= quorum {
+        let problem = format!("only {up} of {all} voters respond, {quorum} are needed. {causes}");
+        return Some(cluster_finding(Critical, "quorum", problem, HUNG_QUORUM_REMEDY));
     }
 
     // Only a refused connection suggests that no process runs. Anything else may be a partition.
@@ -1680,6 +1702,24 @@ mod tests {
 
         let expected = ["m2", "m3"].map(|name| one(Critical, "stall", name)).concat();
         assert_eq!(finding_keys(&diagnostics), expected);
+    }
+
+    #[test]
+    fn recovery_is_not_suggested_while_a_majority_runs() {
+        let page = "etcd_server_has_leader 0\n\
+                    etcd_network_known_peers 3\n\
+                    etcd_network_active_peers 2";
+
+        for first_hung in [0, 1] {
+            let mut diagnostics = cluster(3);
+            lose_leader(&mut diagnostics.members);
+            for index in first_hung..3 {
+                diagnostics.members[index].state = Err("no response".into());
+                export(&mut diagnostics, index, page);
+            }
+
+            assert_eq!(remedy_for(&diagnostics, "quorum").unwrap(), HUNG_QUORUM_REMEDY);
+        }
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl Member {
     }
 
     /// Returns whether this member is connected to member `id`, if it has said so.
-    fn is_connected_to(&self, id: u64) -> Option<bool> {
+    pub(super) fn is_connected_to(&self, id: u64) -> Option<bool> {
         if let Some(link) = self.link_to(id) {
             return Some(link.outage.is_none());
         }
