@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+/// The age of an oxetcd member's oldest unfinished sync, which no histogram has counted yet.
+pub const PENDING_SYNC: &str = "oxetcd_disk_pending_sync_seconds";
 /// The label of the gRPC calls that have succeeded.
 const SUCCEEDED: &str = "grpc_code=\"OK\"";
 

@@ -1723,6 +1723,18 @@ mod tests {
     }
 
     #[test]
+    fn stalls_of_different_ages_are_one_finding() {
+        let mut diagnostics = cluster(3);
+        export(&mut diagnostics, 1, &(stalled(2, "wal") + "oxetcd_disk_pending_sync_seconds 20"));
+        export(&mut diagnostics, 2, &(stalled(3, "wal") + "oxetcd_disk_pending_sync_seconds 21"));
+
+        assert_eq!(
+            super::super::once_each(&diagnose(&diagnostics))[0].headline(),
+            "stall: m2, m3: WAL syncs are stalled; a disk sync has been pending for up to 21 s"
+        );
+    }
+
+    #[test]
     fn failed_probe_is_critical() {
         let mut diagnostics = cluster(3);
         diagnostics.members[1].probe = Some(Err("context deadline exceeded".into()));

@@ -6,6 +6,7 @@
 use super::Severity::{Critical, Warning};
 use super::diagnose::{voters, withholds_vote};
 use super::{Diagnostics, Finding, Member, trust};
+use crate::metrics::PENDING_SYNC;
 use member::Stall;
 
 /// Age of a pending sync, in seconds, from which it is reported although nothing has stalled yet.
@@ -65,9 +66,7 @@ fn own_stall(member: &Member) -> Option<Stall> {
 /// Reports the stalled members, and the syncs that will stall one.
 pub(super) fn check_stalls(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     for member in diagnostics.current() {
-        let pending_s = member.metric("oxetcd_disk_pending_sync_seconds").unwrap_or(0.0);
-        let pending = format!("a disk sync has been pending for {pending_s:.0} s");
-
+        let pending = describe_pending_sync(diagnostics, member);
         let is_explained = member.stall == Some(Stall::Replication)
             && (trust::is_affected(diagnostics, member) || withholds_vote(member));
 
@@ -75,14 +74,34 @@ pub(super) fn check_stalls(diagnostics: &Diagnostics, findings: &mut Vec<Finding
             && !is_explained
         {
             let (mut problem, remedy) = describe(stall, &describe_leader(diagnostics));
-            if pending_s >= 1.0 {
+            if let Some(pending) = pending {
                 problem += &format!("; {pending}");
             }
             findings.push(member.finding(Critical, "stall", problem, remedy));
-        } else if pending_s >= PENDING_SYNC_MAX_S {
+        } else if let Some(pending) = pending
+            && pending_sync_s(member) >= PENDING_SYNC_MAX_S
+        {
             findings.push(member.finding(Warning, "stall", pending, DISK_REMEDY));
         }
     }
+}
+
+fn pending_sync_s(member: &Member) -> f64 {
+    member.metric(PENDING_SYNC).unwrap_or(0.0)
+}
+
+/// Describes a sync that has been pending at `member` for a second or more. Members with the same
+/// stall get the same text, so that the report joins their findings.
+fn describe_pending_sync(diagnostics: &Diagnostics, member: &Member) -> Option<String> {
+    let is_alike = |other: &&Member| other.stall == member.stall && pending_sync_s(other) >= 1.0;
+    if !is_alike(&member) {
+        return None;
+    }
+
+    let ages = Vec::from_iter(diagnostics.current().filter(is_alike).map(pending_sync_s));
+    let bound = if ages.len() > 1 { "up to " } else { "" };
+    let oldest = ages.into_iter().reduce(f64::max)?;
+    Some(format!("a disk sync has been pending for {bound}{oldest:.0} s"))
 }
 
 /// Returns the problem and the remedy of a stall.
