@@ -714,6 +714,15 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
         }
     };
 
+    if let Some(reason) = &member.baseline_error {
+        let problem = format!(
+            "one of two requests for /metrics failed ({reason}), so its disk latency and its \
+             growth were not checked"
+        );
+        let remedy = "run the check again, with a longer --command-timeout";
+        findings.push(member.finding(Note, "metrics", problem, remedy));
+    }
+
     check_fault_gauges(member, scrape, findings);
     check_clock_and_certificate(member, scrape, findings);
     check_peer_latency(member, scrape, findings);
@@ -1732,6 +1741,23 @@ mod tests {
             super::super::once_each(&diagnose(&diagnostics))[0].headline(),
             "stall: m2, m3: WAL syncs are stalled; a disk sync has been pending for up to 21 s"
         );
+    }
+
+    #[test]
+    fn one_failed_scrape_is_a_finding_and_hides_no_stall() {
+        let metrics = crate::metrics::Metrics::parse(&stalled(1, "wal"));
+        let good = Ok(Scrape { metrics, ..Scrape::default() });
+        let failed = Err("request timed out".to_owned());
+
+        for (first, second) in [(good.clone(), failed.clone()), (failed, good)] {
+            let mut diagnostics = cluster(3);
+            diagnostics.members[0].scrape = first;
+            diagnostics.members[0].add_scrape(second);
+            progress::set_stalls(&mut diagnostics.members);
+
+            let expected = [one(Critical, "stall", "m1"), one(Note, "metrics", "m1")].concat();
+            assert_eq!(finding_keys(&diagnostics), expected);
+        }
     }
 
     #[test]

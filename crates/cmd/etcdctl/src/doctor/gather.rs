@@ -28,6 +28,9 @@ const HASH_BYTES_PER_SECOND: u64 = 2_000_000;
 const INSPECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Time for which the doctor observes the members' latencies and growth.
 const WINDOW: Duration = Duration::from_secs(1);
+/// The members' default request timeout, below which they count no delay as a stall.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+const METRICS_TIMED_OUT: &str = "request timed out";
 /// Message for a member whose relayed inspection has no status.
 const HUNG_HINT: &str = "its process runs, but does not report its status; check its log, its disk \
                          and its CPU";
@@ -65,37 +68,39 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
 
     if diagnostics.has_status() {
         tokio::time::sleep(WINDOW.saturating_sub(sampled.elapsed())).await;
-        refresh_metrics(ctl, &mut diagnostics.members).await;
+
+        let first = &diagnostics.members;
+        let queries = first.iter().map(|member| query_again(ctl, first, member.clone()));
+        let second = futures_util::future::join_all(queries).await;
+        diagnostics.members = second;
+        progress::set_stalls(&mut diagnostics.members);
     }
     diagnostics
 }
 
-/// Fetches the metrics of `members` again, and keeps the previous ones as the baseline.
-async fn refresh_metrics(ctl: &Ctl, members: &mut [Member]) {
-    let scrapes = members.iter().map(|member| scrape_again(ctl, members, member));
-    let scrapes = futures_util::future::join_all(scrapes).await;
-
-    for (member, scrape) in members.iter_mut().zip(scrapes) {
-        if let Some(scrape) = scrape
-            && let Ok(earlier) = std::mem::replace(&mut member.scrape, Ok(scrape))
-        {
-            member.set_baseline(&earlier);
-        }
-    }
-    progress::set_stalls(members);
-}
-
-async fn scrape_again(ctl: &Ctl, members: &[Member], member: &Member) -> Option<Scrape> {
-    if member.state.is_err() || member.scrape.is_err() {
-        return None;
+/// Updates `member` at the end of the [`WINDOW`], if it has returned its status.
+async fn query_again(ctl: &Ctl, members: &[Member], mut member: Member) -> Member {
+    if member.state.is_err() {
+        return member;
     }
 
-    let timeout = (ctl.timeout() / 3).max(INSPECT_TIMEOUT_MIN);
+    let timeout = if ctl.is_timeout_given() { ctl.timeout() } else { REQUEST_TIMEOUT };
+    let timeout = timeout.max(INSPECT_TIMEOUT_MIN);
+
     if let Some(error) = &member.direct_error {
         let target = Member { state: Err(error.clone()), ..member.clone() };
-        return relay(ctl, members, &target, timeout).await?.scrape.ok();
+        match relay(ctl, members, &target, timeout).await {
+            Some(relayed) if relayed.state.is_ok() => {
+                member.add_scrape(relayed.scrape);
+            }
+            _ => member.add_scrape(Err("no member has relayed it".into())),
+        }
+        return member;
     }
-    tokio::time::timeout(timeout, metrics(&member.endpoint, &ctl.context)).await.ok()?.ok()
+
+    let page = tokio::time::timeout(timeout, metrics(&member.endpoint, &ctl.context)).await;
+    member.add_scrape(page.unwrap_or_else(|_| Err(METRICS_TIMED_OUT.into())));
+    member
 }
 
 /// Returns the status and metrics of every cluster member and of any other endpoint that the user
@@ -416,18 +421,20 @@ async fn query_member(
     }
 
     // Fetch the status and the metrics concurrently.
-    let timeout = share * 3;
     let endpoint = [member.endpoint.clone()];
-    let page = tokio::time::timeout(timeout, metrics(&member.endpoint, context));
+    let mut page = std::pin::pin!(futures_util::future::maybe_done(metrics(&endpoint[0], context)));
     let request = run_until_endpoints_fail(context, &endpoint, status(client));
-    let (response, page) = tokio::join!(request, page);
+    let (response, _) = tokio::join!(request, tokio::time::timeout(share * 3, page.as_mut()));
+    let response = response.flatten();
 
-    let scrape = page.unwrap_or_else(|_| {
-        Err(format!("no response within {}", gocompat::format_duration(timeout)))
-    });
+    // Wait longer for a member that responds, because only the metrics show its stalls.
+    if response.is_some() {
+        let _ = tokio::time::timeout(share * 4, page.as_mut()).await;
+    }
+    let scrape = page.take_output().unwrap_or_else(|| Err(METRICS_TIMED_OUT.into()));
 
     let client = client.with_timeout((share * 4).max(INSPECT_TIMEOUT_MIN));
-    let Some(response) = response.flatten() else {
+    let Some(response) = response else {
         return without_status(Member { scrape, ..member }, &client, context, share * 2).await;
     };
 

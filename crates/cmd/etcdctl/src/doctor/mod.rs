@@ -81,6 +81,8 @@ pub struct Member {
     pub scrape: Result<Scrape, String>,
     /// Earlier metrics, and the time from them to `scrape`.
     pub baseline: Option<(Metrics, Duration)>,
+    /// Why there is no baseline, if one of the doctor's two scrapes has failed.
+    pub baseline_error: Option<String>,
     /// The report of the Usage service, or the reason why access to it was denied. `None` if the
     /// member is unreachable or runs Go etcd.
     pub activity: Option<Result<api::pb::oxetcdpb::ActivityResponse, String>>,
@@ -156,6 +158,19 @@ impl Member {
         self.scrape.as_ref().ok().map(|scrape| &scrape.metrics)
     }
 
+    /// Records a second scrape. If it has failed, the first one stays in use.
+    fn add_scrape(&mut self, scrape: Result<Scrape, String>) {
+        if let Err(reason) = scrape {
+            self.baseline_error = Some(reason);
+            return;
+        }
+
+        match std::mem::replace(&mut self.scrape, scrape) {
+            Ok(earlier) => self.set_baseline(&earlier),
+            Err(reason) => self.baseline_error = Some(reason),
+        }
+    }
+
     /// Makes `earlier` the baseline of this member's metrics.
     fn set_baseline(&mut self, earlier: &Scrape) {
         let now = self.scrape.as_ref().ok().and_then(|scrape| scrape.at);
@@ -201,6 +216,7 @@ impl Default for Member {
             limits: None,
             scrape: Err(String::new()),
             baseline: None,
+            baseline_error: None,
         }
     }
 }
