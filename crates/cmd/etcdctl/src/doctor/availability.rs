@@ -9,6 +9,13 @@ use super::{Diagnostics, Finding, Member};
 /// Returns the sentence, and its severity unless all members serve their clients.
 pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String, Option<Severity>) {
     if !diagnostics.current().any(Member::has_served_read) {
+        let is_critical = findings.iter().any(|finding| finding.severity == Critical);
+        if !is_critical && diagnostics.current().any(|member| member.is_slow) {
+            return (
+                "Clients wait long for reads, but no member is stalled.".into(),
+                Some(Warning),
+            );
+        }
         return (without_reads(diagnostics), Some(Critical));
     }
     if let Some(text) = obstacle(diagnostics, findings) {

@@ -346,7 +346,7 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     // A hung member still names its last leader.
     let is_leader_doubtful = current()
         .filter(|(member, _)| member.claims_to_serve())
-        .all(|(member, _)| matches!(member.probe, Some(Err(_))));
+        .all(|(member, _)| member.probe.as_ref().map_or(member.is_slow, Result::is_err));
 
     // Report each member that is cut off from an existing leader.
     for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
@@ -1758,6 +1758,22 @@ mod tests {
             let expected = [one(Critical, "stall", "m1"), one(Note, "metrics", "m1")].concat();
             assert_eq!(finding_keys(&diagnostics), expected);
         }
+    }
+
+    #[test]
+    fn slow_read_is_a_warning_until_its_repetition_fails() {
+        let timed_out = || Some(Err("context deadline exceeded".to_owned()));
+        let mut diagnostics = cluster(1);
+        export(&mut diagnostics, 0, "oxetcd_server_stalled{cause=\"wal\"} 0");
+        diagnostics.members[0].set_first_probe(timed_out());
+
+        let findings = diagnose(&diagnostics);
+        assert_eq!((findings[0].severity, findings[0].check), (Warning, "probe"));
+        assert_eq!(super::super::availability(&diagnostics, &findings).1, Some(Warning));
+        assert_eq!(diagnostics.healthy_voter_count(), 1);
+
+        diagnostics.members[0].probe = timed_out();
+        assert_eq!(diagnose(&diagnostics)[0].severity, Critical);
     }
 
     #[test]

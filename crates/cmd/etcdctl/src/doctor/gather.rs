@@ -98,6 +98,12 @@ async fn query_again(ctl: &Ctl, members: &[Member], mut member: Member) -> Membe
         return member;
     }
 
+    // The first read had only a share of the timeout.
+    let client = ctl.client.with_endpoint(&member.endpoint).with_timeout(timeout);
+    if !member.has_served_read() && member.stall.is_none() {
+        member.probe = probe(&client, &member).await;
+    }
+
     let page = tokio::time::timeout(timeout, metrics(&member.endpoint, &ctl.context)).await;
     member.add_scrape(page.unwrap_or_else(|_| Err(METRICS_TIMED_OUT.into())));
     member
@@ -451,7 +457,7 @@ async fn query_member(
         client.send(InspectRequest::default()),
     );
 
-    member.probe = read;
+    member.set_first_probe(read);
     member.inspection = inspection.ok();
     member.limits = match limits {
         Err(client::Error::Rpc { code: client::Code::Unimplemented, message }) => {

@@ -70,9 +70,11 @@ pub struct Member {
     pub needs_login: bool,
     /// The stage in which the running member makes no progress, according to itself or the leader.
     pub stall: Option<member::Stall>,
-    /// The outcome of a linearizable read. `None` if this host cannot reach the member, or if it
-    /// is known to serve none.
+    /// The outcome of a linearizable read. `None` if this host cannot reach the member, if it
+    /// is known to serve none, or if the read was slow and has not been repeated.
     pub probe: Option<Result<(), String>>,
+    /// Whether the first read did not complete in time, although the member reports no stall.
+    pub is_slow: bool,
     /// The member's timeline and peer links. `None` if it is unreachable, runs Go etcd or denies
     /// access.
     pub inspection: Option<api::pb::oxetcdpb::Inspection>,
@@ -208,6 +210,7 @@ impl Default for Member {
             needs_login: false,
             stall: None,
             probe: None,
+            is_slow: false,
             inspection: None,
             is_learner: false,
             state: Err(String::new()),

@@ -26,6 +26,14 @@ impl Member {
         matches!(self.probe, Some(Ok(())))
     }
 
+    /// Records a read with a short timeout. Its failure proves nothing if the member reports
+    /// progress, which Go etcd cannot.
+    pub(super) fn set_first_probe(&mut self, read: Option<Result<(), String>>) {
+        let reports_progress = self.metric("oxetcd_server_stalled") == Some(0.0);
+        self.is_slow = reports_progress && matches!(read, Some(Err(_)));
+        self.probe = if self.is_slow { None } else { read };
+    }
+
     /// Returns whether the member is stalled, or has failed a linearizable read.
     pub fn is_failing(&self) -> bool {
         self.stall.is_some() || matches!(self.probe, Some(Err(_)))
@@ -139,15 +147,18 @@ fn describe_leader(diagnostics: &Diagnostics) -> String {
     format!("the former leader ({})", names.join(" or "))
 }
 
-/// Reports each linearizable read that has failed.
+/// Reports each linearizable read that has failed or was slow.
 pub(super) fn check_probes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     for member in diagnostics.current() {
-        let Some(Err(error)) = &member.probe else { continue };
+        let (severity, problem) = match &member.probe {
+            Some(Err(error)) => (Critical, format!("a linearizable read failed ({error})")),
+            _ if member.is_slow => (Warning, "a linearizable read was slow".to_owned()),
+            _ => continue,
+        };
 
-        let problem = format!("a linearizable read failed ({error})");
         let remedy = "unless another finding explains it, check the disks, the load and the peer \
                       links of this member and the leader; a slow cluster may need a longer \
                       --command-timeout";
-        findings.push(member.finding(Critical, "probe", problem, remedy));
+        findings.push(member.finding(severity, "probe", problem, remedy));
     }
 }
