@@ -293,6 +293,28 @@ fn doctor_adds_no_raft_entry() {
 }
 
 #[test]
+fn first_report_of_a_full_database_names_the_writer() {
+    let dir = TempDir::for_cluster("quota-writer");
+    let flags = ["--quota-backend-bytes=500000"];
+    let cluster = TestCluster::bootstrap(&[oxetcd_binary()], dir.path(), &flags);
+    let etcdctl = Etcdctl::new(&cluster.url(0));
+
+    let put = format!("put /jobs/a {}", "x".repeat(100_000));
+    wait_until("a full database", || {
+        etcdctl.run(&put).err.contains("space exceeded").then_some(())
+    });
+
+    let url = cluster.url(0);
+    let doctor = std::thread::spawn(move || Etcdctl::new(&url).run("check doctor").out);
+    while !doctor.is_finished() {
+        etcdctl.run(&put);
+    }
+
+    let report = doctor.join().unwrap();
+    assert!(report.contains("sends the most data") && report.contains("/jobs/"), "{report}");
+}
+
+#[test]
 fn suspended_member_is_not_taken_for_healthy() {
     let dir = TempDir::for_cluster("suspended");
     let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);

@@ -26,7 +26,7 @@ const ENDPOINTS_MAX: usize = 64;
 const HASH_BYTES_PER_SECOND: u64 = 2_000_000;
 /// Minimum timeout of an inspection, in which a member waits up to a second for a silent peer.
 const INSPECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-/// Time for which the doctor observes the members' latencies and growth.
+/// Time for which the doctor observes the members' latencies, growth and traffic.
 const WINDOW: Duration = Duration::from_secs(1);
 /// The members' default request timeout, below which they count no delay as a stall.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
@@ -91,6 +91,7 @@ async fn query_again(ctl: &Ctl, members: &[Member], mut member: Member) -> Membe
         let target = Member { state: Err(error.clone()), ..member.clone() };
         match relay(ctl, members, &target, timeout).await {
             Some(relayed) if relayed.state.is_ok() => {
+                member.activity = relayed.activity;
                 member.add_scrape(relayed.scrape);
             }
             _ => member.add_scrape(Err("no member has relayed it".into())),
@@ -102,6 +103,13 @@ async fn query_again(ctl: &Ctl, members: &[Member], mut member: Member) -> Membe
     let client = ctl.client.with_endpoint(&member.endpoint).with_timeout(timeout);
     if !member.has_served_read() && member.stall.is_none() {
         member.probe = probe(&client, &member).await;
+    }
+
+    // A member starts to count traffic at the first request for it, so that report was empty.
+    if member.has_served_read()
+        && let Ok(activity) = client.send(ActivityRequest {}).await
+    {
+        member.activity = Some(Ok(activity));
     }
 
     let page = tokio::time::timeout(timeout, metrics(&member.endpoint, &ctl.context)).await;
