@@ -212,7 +212,7 @@ const COMMANDS: &[Command] = &[
         short: "Shows a live overview of the cluster members",
         long: "Shows a live overview of the cluster: alarms, problems with their fixes, and each \
                member's role, quota use, request rates and latencies.\n\nREQ/S, PUT/S and READ/S \
-               are request rates since the previous refresh. FSYNC and PEERS are the p99 \
+               are request rates since the previous refresh. FSYNC and PEERS are the average \
                latencies of WAL fsyncs and peer round trips. The first screen shows latencies \
                since each member started. A wider terminal shows more columns.\n\nFor oxetcd \
                members, it also lists recent events, limits, the busiest clients and prefixes, \

@@ -117,11 +117,22 @@ impl Interval<'_> {
         (change > 0.0).then_some(change)
     }
 
-    /// Returns a histogram's p99 in the interval, or since the member started if there is only one
-    /// scrape. It is infinite beyond the highest bucket.
-    pub fn p99(&self, name: &str) -> Option<f64> {
-        let before = self.before.map(|before| before.histogram(name)).unwrap_or_default();
-        self.now.histogram(name).since(&before).quantile(0.99)
+    /// Returns a histogram's mean in the interval, or since the member started if there is only one
+    /// scrape.
+    pub fn mean(&self, name: &str) -> Option<f64> {
+        let added = |suffix: &str| {
+            let name = format!("{name}_{suffix}");
+            let before = self.before.and_then(|before| before.sum(&name)).unwrap_or(0.0);
+            Some(self.now.sum(&name)? - before).filter(|added| *added > 0.0)
+        };
+        Some(added("sum")? / added("count")?)
+    }
+
+    /// Returns the mean duration of WAL syncs, or the age of a pending sync if that is higher.
+    pub fn sync_latency(&self) -> Option<f64> {
+        let finished = self.mean("etcd_disk_wal_fsync_duration_seconds");
+        let pending = self.now.sum(PENDING_SYNC).filter(|age| *age > 0.0);
+        finished.into_iter().chain(pending).reduce(f64::max)
     }
 }
 
@@ -142,16 +153,6 @@ impl Histogram {
     /// Returns the total number of observations.
     pub fn count(&self) -> f64 {
         self.buckets.last().map_or(0.0, |(_, count)| *count)
-    }
-
-    /// Returns the observations added since the earlier scrape `before`.
-    pub fn since(&self, before: &Histogram) -> Histogram {
-        let earlier = |bound: f64| {
-            before.buckets.iter().find(|(other, _)| *other == bound).map_or(0.0, |(_, n)| *n)
-        };
-        let buckets =
-            self.buckets.iter().map(|(bound, count)| (*bound, (count - earlier(*bound)).max(0.0)));
-        Histogram { buckets: buckets.collect() }
     }
 
     /// Returns the upper bound of the bucket that contains the quantile `q`, or `None` if the
@@ -187,7 +188,6 @@ mod tests {
             (a.count(), a.quantile(0.5), a.quantile(0.99)),
             (110.0, Some(0.1), Some(f64::INFINITY))
         );
-        assert_eq!(a.since(&a).quantile(0.5), None);
         assert_eq!(metrics.histogram("none").quantile(0.5), None);
         assert_eq!(
             Metrics::parse("x\n\u{0} y\n{} 1\nq_bucket{le=\"NaN\"} 1").histogram("q").count(),

@@ -179,8 +179,8 @@ export function Overview({ cluster, samples }) {
       <${Card} title="Requests" note="per second, all members"
         >${chart(count, { Reads: column("reads"), Writes: column("writes"), Transactions: column("txns"), Failed: column("failed") })}<//
       >
-      <${Card} title="Latency" note="p99, slowest member"
-        >${chart(duration, { Requests: column("requestP99"), "WAL fsync": column("fsyncP99") })}<//
+      <${Card} title="Latency" note="average, slowest member"
+        >${chart(duration, { Requests: column("requestLatency"), "WAL fsync": column("syncLatency") })}<//
       >
     </div>
     ${events.length > 0 && eventCard}

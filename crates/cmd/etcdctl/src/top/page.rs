@@ -266,7 +266,7 @@ fn member_table(now: &Sample, before: Option<&Sample>) -> Table {
 fn member_row(member: &Member, interval: Option<Interval<'_>>) -> Vec<Cell> {
     let state = member.state.as_ref().ok();
     let rate = |method| Cell::number(interval.as_ref().and_then(|i| i.rate(method)), count);
-    let p99 = |name| Cell::number(interval.as_ref().and_then(|i| i.p99(name)), latency);
+    let mean = |name| Cell::number(interval.as_ref().and_then(|i| i.mean(name)), latency);
 
     let role_style = match member.role() {
         _ if member.is_failing() => CRITICAL,
@@ -299,8 +299,8 @@ fn member_row(member: &Member, interval: Option<Interval<'_>>) -> Vec<Cell> {
         rate(Some("Put")),
         rate(Some("Range")),
         Cell::number(failures.map(f64::ceil), count).styled(failure_style),
-        p99("etcd_disk_wal_fsync_duration_seconds"),
-        p99("etcd_network_peer_round_trip_time_seconds"),
+        Cell::number(interval.as_ref().and_then(Interval::sync_latency), latency),
+        mean("etcd_network_peer_round_trip_time_seconds"),
     ]
 }
 
@@ -385,7 +385,11 @@ fn age(milliseconds: f64) -> String {
 }
 
 fn latency(seconds: f64) -> String {
-    if seconds.is_finite() { format!("{:.0}ms", seconds * 1e3) } else { ">8s".into() }
+    match seconds {
+        ..0.01 => format!("{:.1}ms", seconds * 1e3),
+        0.01..1.0 => format!("{:.0}ms", seconds * 1e3),
+        _ => format!("{seconds:.1}s"),
+    }
 }
 
 /// Joins `names` in their order, without repeating any.
@@ -402,14 +406,13 @@ mod tests {
     use ratatui::style::Color;
 
     /// Returns a sample of one oxetcd member whose file exceeds its quota.
-    fn sample(at: Instant, puts: u32, quick_syncs: u32, slow_syncs: u32) -> Sample {
+    fn sample(at: Instant, puts: u32, syncs: u32, sync_time_s: u32) -> Sample {
         let metrics = Metrics::parse(&format!(
             "oxetcd_scrubs_total 0\n\
              grpc_server_handled_total{{grpc_code=\"OK\",grpc_method=\"Put\"}} {puts}\n\
              etcd_debugging_mvcc_watcher_total 3\n\
-             etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"0.002\"}} {quick_syncs}\n\
-             etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {}\n",
-            quick_syncs + slow_syncs
+             etcd_disk_wal_fsync_duration_seconds_count {syncs}\n\
+             etcd_disk_wal_fsync_duration_seconds_sum {sync_time_s}\n"
         ));
         let state = State {
             leader: 1,
@@ -447,8 +450,8 @@ mod tests {
 
     #[test]
     fn first_page_has_no_rates_and_counts_the_bytes_in_use_against_the_quota() {
-        let line = member_line(&sample(Instant::now(), 100, 99, 1), None);
-        assert_eq!(line, "m1 leader oxetcd 0 0 120B 99B 99% 3 - - - - 2ms -");
+        let line = member_line(&sample(Instant::now(), 100, 500, 1), None);
+        assert_eq!(line, "m1 leader oxetcd 0 0 120B 99B 99% 3 - - - - 2.0ms -");
     }
 
     #[test]
@@ -456,11 +459,22 @@ mod tests {
         let before = sample(Instant::now(), 100, 100, 0);
         let later = before.at + Duration::from_secs(2);
 
-        let busy = sample(later, 300, 100, 10);
-        assert!(member_line(&busy, Some(&before)).ends_with(" 100 100 0 0 >8s -"));
+        let busy = sample(later, 300, 110, 1);
+        assert!(member_line(&busy, Some(&before)).ends_with(" 100 100 0 0 100ms -"));
 
         let restarted = sample(later, 0, 0, 0);
         assert!(member_line(&restarted, Some(&before)).ends_with(" 0 0 0 0 - -"));
+    }
+
+    #[test]
+    fn pending_sync_outweighs_the_finished_ones() {
+        let mut now = sample(Instant::now(), 0, 0, 0);
+        now.diagnostics.members[0].scrape.as_mut().unwrap().metrics = Metrics::parse(
+            "etcd_disk_wal_fsync_duration_seconds_count 1000\n\
+             etcd_disk_wal_fsync_duration_seconds_sum 1\n\
+             oxetcd_disk_pending_sync_seconds 42",
+        );
+        assert!(member_line(&now, None).ends_with(" 42.0s -"));
     }
 
     #[test]

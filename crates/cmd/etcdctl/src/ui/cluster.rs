@@ -19,8 +19,6 @@ use std::time::{Duration, Instant};
 const SAMPLE_REUSE: Duration = Duration::from_secs(1);
 /// Time within which an endpoint must respond to be preferred over the others.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The highest bucket of etcd's latency histograms, in seconds. Slower requests are charted at it.
-const LATENCY_MAX: f64 = 8.192;
 /// Minimum timeout of a scan of all keys, which runs at a low priority.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -222,20 +220,16 @@ fn load(members: &[Member], last: &Sample, now: Instant) -> Value {
             .flat_map(|interval| methods.iter().filter_map(|method| interval.rate(Some(method))));
         rates.reduce(|a, b| a + b)
     };
-    let p99 = |name| {
-        intervals
-            .iter()
-            .filter_map(|interval| Some(interval.p99(name)?.min(LATENCY_MAX)))
-            .reduce(f64::max)
-    };
+    let request_latencies =
+        intervals.iter().filter_map(|i| i.mean("etcd_server_request_duration_seconds"));
 
     json!({
         "reads": rate(&["Range", "RangeStream"]),
         "writes": rate(&["Put", "DeleteRange"]),
         "txns": rate(&["Txn"]),
         "failed": intervals.iter().filter_map(Interval::failure_rate).reduce(|a, b| a + b),
-        "requestP99": p99("etcd_server_request_duration_seconds"),
-        "fsyncP99": p99("etcd_disk_wal_fsync_duration_seconds"),
+        "requestLatency": request_latencies.reduce(f64::max),
+        "syncLatency": intervals.iter().filter_map(Interval::sync_latency).reduce(f64::max),
     })
 }
 
