@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { request } from "node:http";
+import { createConnection, createServer } from "node:net";
 import { after, test as baseTest } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseKey, showKey, toBytes } from "../format.js";
@@ -231,6 +232,31 @@ test("an idle watch is live only while its member responds", async () => {
   members[0].process.kill("SIGCONT");
   ctl("put", "k", "v");
   await see("Watching: 1 event");
+});
+
+test("an idle watch stays live after a reconnect, and repeats no event", async () => {
+  const { members, connect, ctl } = await startCluster([PROGRAMS]);
+  ctl("put", "k", "v");
+
+  const sockets = [];
+  const tunnel = createServer((near) => {
+    const far = createConnection(new URL(members[0].url).port, HOST);
+    for (const socket of [near, far]) sockets.push(socket.on("error", () => {}));
+    near.pipe(far).pipe(near);
+  });
+  await once(tunnel.listen(0, HOST).unref(), "listening");
+
+  const endpoint = `--endpoints=http://${HOST}:${tunnel.address().port}`;
+  const ui = await startConsole({ connect: [endpoint, ...connect.slice(1)] });
+  const response = await ui.post("watch", { key: btoa("k"), isPrefix: false });
+  const updates = response.body.pipeThrough(new TextDecoderStream()).getReader();
+
+  for (const socket of sockets) socket.destroy();
+  for (let n = 0; n < 6; n++) {
+    const { value } = await updates.read();
+    assert.doesNotMatch(value, /error|revision/);
+  }
+  await updates.cancel();
 });
 
 test("a healthy cluster behind a port-forward is shown as healthy", async () => {
