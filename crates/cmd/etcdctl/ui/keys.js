@@ -119,11 +119,12 @@ function Watch({ name, isPrefix, view }) {
   };
 
   const { isOld } = useAge(time);
-  const silence = isOn &&
-    isOld && {
-      message: `The watch has not responded since ${timeAt(time)}. Changes may be missing.`,
-    };
-  const failure = error ?? silence;
+  let failure = error;
+  if (!error && isOn && isOld)
+    failure = new Error(
+      `The watch has not responded since ${timeAt(time)}. Changes may be missing.`,
+    );
+
   const status = total === undefined ? "Connecting…" : `Watching: ${plural(total, "event")}`;
   return html` <div class="toolbar">
       <span class="muted grow">${isOn && !failure && status}</span>

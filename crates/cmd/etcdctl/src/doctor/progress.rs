@@ -17,7 +17,7 @@ const DISK_REMEDY: &str = "check its disk or volume, and the kernel log; a resta
 
 impl Member {
     /// Returns whether the member's status suggests that it serves linearizable reads.
-    pub(super) fn claims_to_serve(&self) -> bool {
+    pub fn claims_to_serve(&self) -> bool {
         matches!(self.role(), "leader" | "follower" | "replica")
     }
 

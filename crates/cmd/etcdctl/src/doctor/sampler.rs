@@ -42,6 +42,7 @@ pub struct Sampler {
     history: HistoryScan,
     /// The sample with which the metrics are compared.
     baseline: Vec<Member>,
+    /// The sample that replaces `baseline` at [`BASELINE_AGE`], and its time.
     next_baseline: Option<(Instant, Vec<Member>)>,
     /// The latest sample in which a member returned its status.
     last_known: Option<(Instant, Diagnostics)>,
@@ -167,8 +168,11 @@ impl Sampler {
 
     fn set_baselines(&mut self, members: &mut [Member]) {
         if self.next_baseline.as_ref().is_none_or(|(at, _)| at.elapsed() >= BASELINE_AGE) {
-            let previous = self.next_baseline.replace((Instant::now(), members.to_vec()));
-            self.baseline = previous.map_or_else(|| members.to_vec(), |(_, sample)| sample);
+            self.baseline = match self.next_baseline.take() {
+                Some((_, sample)) => sample,
+                None => members.to_vec(),
+            };
+            self.next_baseline = Some((Instant::now(), members.to_vec()));
         }
 
         for member in members {

@@ -74,7 +74,7 @@ impl Page {
         }
 
         let mut tables = vec![
-            member_table(now, before),
+            member_table(members, now, before),
             timeline_table(members),
             Table::new(limits::HEADER, limits::merge(members).iter().map(limit_row)),
         ];
@@ -247,13 +247,11 @@ fn backup_summary(diagnostics: &Diagnostics) -> Option<Span<'static>> {
     })
 }
 
-fn member_table(now: &Sample, before: Option<&Sample>) -> Table {
+fn member_table(members: &[Member], now: &Sample, before: Option<&Sample>) -> Table {
     let earlier = before.map_or(&[][..], |before| &before.diagnostics.members);
     let elapsed = before.map_or(Duration::ZERO, |before| now.at - before.at);
-    let last_known = now.last_known.as_ref();
-    let members = &last_known.map_or(&now.diagnostics, |last| &last.diagnostics).members;
     let rows = members.iter().map(|member| {
-        let interval = if last_known.is_some() { None } else { member.since(earlier, elapsed) };
+        let interval = if now.last_known.is_some() { None } else { member.since(earlier, elapsed) };
         member_row(member, interval)
     });
 

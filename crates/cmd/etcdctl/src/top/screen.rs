@@ -72,6 +72,7 @@ impl Screen {
 
             tokio::select! {
                 Some(page) = pages.recv() => self.page = page,
+                // An overdue page shows its age in seconds.
                 () = tokio::time::sleep(Duration::from_secs(1)) => {}
                 event = events.recv() => match event {
                     Some(Event::Key(key)) if is_quit(key) => return Ok(()),

@@ -64,7 +64,7 @@ pub async fn overview(console: &Console) -> Value {
     monitor.has_seen_other_server |=
         diagnostics.is_listed && diagnostics.members.iter().any(is_other_server);
 
-    // A stalled member still returns its status.
+    // Rank a failing member like one without a leader, although its status may name one.
     for (endpoint, rank) in given.iter().zip(&mut ranks) {
         let mut failing = diagnostics.members.iter().filter(|member| member.is_failing());
         if failing.any(|member| Address::parse(&member.endpoint) == Address::parse(endpoint)) {
@@ -123,7 +123,8 @@ fn summarize(
         BackupState::Restorable { age_s, .. } => json!({"state": "restorable", "age": age_s}),
     });
 
-    let (text, severity) = doctor::availability(live, &doctor::diagnose(live));
+    let findings = doctor::diagnose(live);
+    let (text, severity) = doctor::availability(live, &findings);
     let tone = severity.map_or("good", doctor::Severity::name);
 
     json!({
@@ -140,7 +141,7 @@ fn summarize(
         "backup": backup,
         "members": Vec::from_iter(members.iter().map(|member| describe(member, committed))),
         "load": load,
-        "findings": findings(live),
+        "findings": describe_findings(&findings),
         "timeline": Vec::from_iter(timeline::merge(members).iter().map(timeline::Entry::to_json)),
         "usage": usage_report(members),
     })
@@ -154,8 +155,7 @@ fn select_endpoints(console: &Console, ranks: &[Option<bool>], fallbacks: &[Memb
     let best_given = ranks.iter().copied().max().flatten();
 
     for member in fallbacks.iter().filter(|member| member.is_listed && member.is_direct()) {
-        let has_leader = matches!(member.role(), "leader" | "follower" | "replica");
-        let rank = Some(has_leader && !member.is_failing());
+        let rank = Some(member.claims_to_serve() && !member.is_failing());
 
         // All connections of a client use the transport of its first endpoint.
         let context = &console.ctl.context;
@@ -233,7 +233,7 @@ fn load(members: &[Member], last: &Sample, now: Instant) -> Value {
     })
 }
 
-fn findings(diagnostics: &Diagnostics) -> Vec<Value> {
+fn describe_findings(findings: &[Finding]) -> Vec<Value> {
     let describe = |finding: Finding| {
         json!({
             "severity": finding.severity.name(),
@@ -244,13 +244,13 @@ fn findings(diagnostics: &Diagnostics) -> Vec<Value> {
             "commands": finding.commands(),
         })
     };
-    doctor::once_each(&doctor::diagnose(diagnostics)).into_iter().map(describe).collect()
+    doctor::once_each(findings).into_iter().map(describe).collect()
 }
 
 /// Runs all checks of `etcdctl check doctor`.
 pub async fn full_check(console: &Console) -> Value {
     let diagnostics = doctor::examine(&console.ctl).await;
-    json!({"findings": findings(&diagnostics)})
+    json!({"findings": describe_findings(&doctor::diagnose(&diagnostics))})
 }
 
 fn usage_report(members: &[Member]) -> Option<Value> {
