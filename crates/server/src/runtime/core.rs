@@ -143,6 +143,7 @@ impl Core {
             let progress = IoProgress {
                 bulk_received: self.peers.bulk_received(),
                 disk_wait_ms: self.shared.pending_io.age().as_millis() as u64,
+                wal_calls: self.shared.pending_io.wal_calls(),
             };
             self.member.handle(now, Input::Io(progress))?;
         }

@@ -4,29 +4,55 @@
 use super::lifecycle::Lifecycle;
 use super::watchdog;
 use parking_lot::Mutex;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Age from which a pending call is logged, and the interval between the checks for one.
 const LOG_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The start times of one member's pending calls, at most one per thread. Clones share them.
+thread_local! {
+    static IS_WAL_WRITER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work`, and counts its disk calls in [`PendingIo::wal_calls`].
+pub fn as_wal_writer<T>(work: impl FnOnce() -> T) -> T {
+    IS_WAL_WRITER.set(true);
+    let result = work();
+    IS_WAL_WRITER.set(false);
+    result
+}
+
+/// One member's disk calls. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct PendingIo(Arc<Mutex<Vec<Instant>>>);
+pub struct PendingIo(Arc<Mutex<Calls>>);
+
+#[derive(Debug, Default)]
+struct Calls {
+    /// The start times of the pending calls, at most one per thread.
+    pending: Vec<Instant>,
+    finished_for_wal: u64,
+}
 
 impl PendingIo {
     /// Runs a `call` that changes the disk, with the calling thread's watchdog paused.
     pub fn track<T>(&self, call: impl FnOnce() -> T) -> T {
         let started = Instant::now();
-        self.0.lock().push(started);
+        self.0.lock().pending.push(started);
 
         let result = watchdog::pause(call);
 
-        let mut pending = self.0.lock();
-        if let Some(position) = pending.iter().position(|other| *other == started) {
-            pending.swap_remove(position);
+        let mut calls = self.0.lock();
+        if let Some(position) = calls.pending.iter().position(|other| *other == started) {
+            calls.pending.swap_remove(position);
         }
+        calls.finished_for_wal += u64::from(IS_WAL_WRITER.get());
         result
+    }
+
+    /// Returns [`member::IoProgress::wal_calls`].
+    pub fn wal_calls(&self) -> u64 {
+        self.0.lock().finished_for_wal
     }
 
     /// Returns the age of the oldest pending call, or zero if there is none.
@@ -35,7 +61,7 @@ impl PendingIo {
     }
 
     fn oldest(&self) -> Option<Instant> {
-        self.0.lock().iter().min().copied()
+        self.0.lock().pending.iter().min().copied()
     }
 
     /// Logs old pending calls until the member stops. This needs its own thread, because the core

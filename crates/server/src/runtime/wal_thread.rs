@@ -5,6 +5,7 @@
 
 use super::inbox::Inbox;
 use super::lifecycle::Lifecycle;
+use super::pending_io::as_wal_writer;
 use super::threads::spawn;
 use member::{Fatal, Input, WalSynced, WalTask, WalWriter};
 use queue::{Receiver, Sender, queue};
@@ -41,7 +42,8 @@ impl WalHandle {
         let inbox = inbox.clone();
         let lifecycle = lifecycle.clone();
 
-        let thread = spawn("wal-writer", move || run(*writer, &queue, &inbox, &lifecycle))?;
+        let work = move || run(*writer, &queue, &inbox, &lifecycle);
+        let thread = spawn("wal-writer", || as_wal_writer(work))?;
         self.thread = Some(WalThread { tasks, thread });
         Ok(())
     }

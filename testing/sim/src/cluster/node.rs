@@ -446,11 +446,15 @@ impl Process {
         self.member.raft().basic_status().hard_state.commit > self.visible.index()
     }
 
-    /// Returns the state of the unfinished I/O. A backend job counts as one disk operation.
+    /// Returns the state of the unfinished I/O. A WAL batch or a backend job is one disk call.
     pub fn io_progress(&self, now_us: u64) -> IoProgress {
         let wal_us = if self.is_writing_wal { now_us - self.wal_started_us } else { 0 };
         let job_us = if self.job_kind.is_some() { now_us - self.job_started_us } else { 0 };
-        IoProgress { bulk_received: self.transfer_steps, disk_wait_ms: wal_us.max(job_us) / 1000 }
+        IoProgress {
+            bulk_received: self.transfer_steps,
+            disk_wait_ms: wal_us.max(job_us) / 1000,
+            wal_calls: 0,
+        }
     }
 
     /// Handles all queued inputs and runs the member until it needs further input.

@@ -100,6 +100,9 @@ pub struct IoProgress {
     pub bulk_received: u64,
     /// Age of the oldest disk write or sync that has not returned, in milliseconds.
     pub disk_wait_ms: u64,
+    /// Counts the WAL writer's finished disk calls. One batch can need several syncs, for example
+    /// to start a new segment.
+    pub wal_calls: u64,
 }
 
 /// Measures how long something has been pending without progress.
@@ -174,6 +177,7 @@ pub struct Health {
     /// Number of ticks in which this member has made progress that it cannot acknowledge yet.
     working_ticks: u64,
     bulk_received: u64,
+    wal_calls: u64,
     own: Option<Stall>,
 
     /// The term of the last known leader, to which the next fields belong.
@@ -349,15 +353,17 @@ impl Health {
 
         let is_receiving = self.io.bulk_received != self.bulk_received && !storage.is_wal_full;
         let is_applying = self.apply.progress.is_some() && self.apply.waited_ms == 0;
+        let is_syncing = self.wal.progress.is_some() && self.io.wal_calls != self.wal_calls;
         self.bulk_received = self.io.bulk_received;
-        if is_receiving || is_applying || (log_needs_backend && is_backend_working) {
+        self.wal_calls = self.io.wal_calls;
+        if is_receiving || is_syncing || is_applying || (log_needs_backend && is_backend_working) {
             self.working_ticks += u64::from(!failpoint::mutant!("transferIsNoProgress"));
         }
 
         // Raft learns of no WAL sync while a database snapshot is installed.
         let durable = cx.raft.storage().last_index();
         let awaits_wal = !storage.is_installing && durable < cx.raft.last_index();
-        self.wal.tick(elapsed_ms, awaits_wal.then_some(durable.0));
+        self.wal.tick(elapsed_ms, awaits_wal.then_some(durable.0 + self.wal_calls));
 
         let commit = cx.raft.basic_status().hard_state.commit;
         let awaits_apply = match apply_needs_backend {

@@ -149,6 +149,20 @@ fn hung_follower_is_known_to_all_and_only_it_is_not_ready() {
 }
 
 #[test]
+fn batch_of_several_slow_syncs_is_no_stall() {
+    let mut cluster = start();
+    cluster.stalled.extend(ALL);
+    cluster.submit(1, large_put());
+
+    for wal_calls in 1..=5 {
+        assert_stable_for(&mut cluster, 3000);
+        for id in ALL {
+            cluster.handle(id, Input::Io(IoProgress { wal_calls, ..IoProgress::default() }));
+        }
+    }
+}
+
+#[test]
 fn hung_backend_is_a_stall_while_its_memory_is_full() {
     let mut cluster = Cluster::new(&[]);
     for id in ALL {
@@ -157,7 +171,7 @@ fn hung_backend_is_a_stall_while_its_memory_is_full() {
     }
     let mut cluster = connect_and_elect(cluster);
 
-    let hung = IoProgress { bulk_received: 0, disk_wait_ms: REQUEST_TIMEOUT_MS };
+    let hung = IoProgress { disk_wait_ms: REQUEST_TIMEOUT_MS, ..IoProgress::default() };
     cluster.handle(2, Input::Io(hung));
     assert_stable_for(&mut cluster, ELECTION_MS);
 
@@ -443,7 +457,7 @@ fn long_transfer_is_no_stall_while_it_advances() {
 
     for bulk_received in 1..30 {
         for id in [2, 3] {
-            cluster.handle(id, Input::Io(IoProgress { bulk_received, disk_wait_ms: 0 }));
+            cluster.handle(id, Input::Io(IoProgress { bulk_received, ..IoProgress::default() }));
         }
         assert_stable_for(&mut cluster, 1000);
     }
