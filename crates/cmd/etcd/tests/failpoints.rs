@@ -873,9 +873,15 @@ fn probe_while_blocked_at(name: &str) -> [oxetcd_e2e::web::Reply; 4] {
     member.arm(name, "sleep(\"1h\")");
 
     // The request timeout is 5.2 seconds.
-    let retries = async { while put(&channel, "k").await.is_err() {} };
+    let mut failures = 0;
+    let retries = async {
+        while put(&channel, "k").await.is_err() {
+            failures += 1;
+        }
+    };
     wait(async { tokio::time::timeout(Duration::from_secs(10), retries).await })
         .expect_err("the member must be blocked");
+    assert!(failures > 0, "a put without a deadline must time out");
 
     ["/livez?verbose", "/readyz", "/health", "/metrics"]
         .map(|path| oxetcd_e2e::web::send(&address, "GET", path, &[], ""))

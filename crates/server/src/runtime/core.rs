@@ -7,15 +7,18 @@ use super::forward::Forwarder;
 use super::inbox::{Inbox, Message};
 use super::lifecycle::{Host, Phase};
 use super::peers::{PeerEvent, Peers};
+use super::pending_io::as_wal_writer;
 use super::readers::{Job, Readers};
 use super::reply_batcher::ReplyBatcher;
 use super::responder::Responder;
 use super::shared::Shared;
+use super::standby::Standby;
 use super::stats::MetricsRecorder;
 use super::wal_thread::WalHandle;
 use super::watchdog;
 use api::MemberId;
-use member::{Effects, Fatal, Input, IoProgress, Member, Output, Stall, Verify};
+use member::{Effects, Fatal, Input, IoProgress, Member, Output, Verify, WalSynced, WalTask};
+use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
@@ -34,7 +37,8 @@ const REMOVED_WAIT: Duration = Duration::from_secs(1);
 /// The core thread's state: the member, and the channels to which its outputs are dispatched.
 pub struct Core {
     pub member: Member<Responder>,
-    pub wal: WalHandle,
+    /// Tasks that have not been passed to the WAL writer yet.
+    pub wal_tasks: Vec<WalTask>,
     pub peers: Peers,
     pub forwarder: Forwarder,
     pub inbox: queue::Receiver<Message>,
@@ -62,20 +66,22 @@ pub struct Core {
 
 impl Core {
     /// Runs the member until a shutdown completes. After a fatal error, it exits without flushing.
-    pub fn run(mut self) {
+    pub fn run(self, mut wal: WalHandle) {
         let shared = self.shared.clone();
         let lifecycle = &shared.lifecycle;
+        let core = Arc::new(Mutex::new(self));
 
         shared.status.watchdog.attach();
-        if let Err(e) = self.event_loop() {
+        if let Err(e) = Core::event_loop(&core, &mut wal) {
             lifecycle.fail(e);
         }
         shared.status.watchdog.detach();
 
-        let backup = self.backup.take();
+        let mut core = Arc::into_inner(core).expect("the standby thread has exited").into_inner();
+        let backup = core.backup.take();
         if lifecycle.phase() == Phase::Failed {
-            drop(self);
-        } else if let Err(e) = self.close() {
+            drop((core, wal));
+        } else if let Err(e) = core.close(wal) {
             lifecycle.fail(e);
         }
 
@@ -85,32 +91,89 @@ impl Core {
         shared.status.set_leader(MemberId::NONE);
     }
 
-    fn event_loop(&mut self) -> Result<(), Fatal> {
-        // Publish metrics before announcing readiness, because reads can be served before the first
-        // step.
-        self.recorder.publish_status(&self.member, &self.shared.stats);
-        let startup = self.member.take_effects();
-        self.dispatch(self.clock.now_ms(), startup)?;
+    fn event_loop(lock: &Arc<Mutex<Core>>, wal: &mut WalHandle) -> Result<(), Fatal> {
+        let standby = Standby::start(lock)?;
+        let mut core = lock.lock();
+        core.start();
 
-        while !self.member.is_stopped() {
-            let now = self.receive_inputs()?;
-            if self.shared.lifecycle.phase() == Phase::Failed {
+        while core.is_running() {
+            let first = if core.wal_tasks.is_empty() { core.wait_for_message() } else { None };
+            let now = core.handle_inputs(first)?;
+            if core.has_failed() {
                 break;
             }
 
-            self.run_steps(now)?;
-            self.publish_status();
+            // Step again after a sync on this thread, but only a few times. Expiring leases cause
+            // one sync after another, which must not keep out keepalives and finished jobs.
+            for _ in 0..STEPS_MAX {
+                core.step(now)?;
+                let Some(done) = Core::write_wal(&mut core, wal, &standby)? else { break };
+                if core.has_failed() {
+                    return Ok(());
+                }
+                core.member.handle(now, Input::WalSynced(Box::new(done)))?;
+            }
+            core.publish_status();
         }
         Ok(())
     }
 
+    fn start(&mut self) {
+        // Publish metrics before announcing readiness, because reads can be served before the first
+        // step.
+        self.recorder.publish_status(&self.member, &self.shared.stats);
+        let startup = self.member.take_effects();
+        self.dispatch(startup);
+    }
+
+    /// Returns whether the member has neither stopped nor failed.
+    pub fn is_running(&self) -> bool {
+        !self.member.is_stopped() && !self.has_failed()
+    }
+
+    fn has_failed(&self) -> bool {
+        self.shared.lifecycle.phase() == Phase::Failed
+    }
+
+    /// Runs one iteration of the event loop while the core thread is busy with the WAL.
+    ///
+    /// # Errors
+    /// The disk failed, or the state is corrupt.
+    pub fn step_without_wal(&mut self) -> Result<(), Fatal> {
+        let first = self.wait_for_message();
+        let now = self.handle_inputs(first)?;
+        self.step(now)?;
+        self.publish_status();
+        Ok(())
+    }
+
+    /// Passes the queued tasks to the WAL writer. Returns their result if it runs on this thread.
+    fn write_wal(
+        core: &mut MutexGuard<Core>,
+        wal: &mut WalHandle,
+        standby: &Standby,
+    ) -> Result<Option<WalSynced>, Fatal> {
+        let tasks = std::mem::take(&mut core.wal_tasks);
+        if core.member.is_pipelined() {
+            wal.spawn_thread(&core.inbox_sender, &core.shared.lifecycle)?;
+            return wal.submit(tasks);
+        }
+        if tasks.is_empty() {
+            return Ok(None);
+        }
+
+        let sync = || as_wal_writer(|| wal.submit(tasks));
+        watchdog::pause(|| standby.cover(core, sync))
+    }
+
     /// Stops the transport, flushes the backend, closes the WAL and fails the pending requests.
-    fn close(self) -> Result<(), Fatal> {
-        let Core { member, wal, peers, inbox, verify, shared, .. } = self;
+    fn close(self, mut wal: WalHandle) -> Result<(), Fatal> {
+        let Core { member, wal_tasks, peers, inbox, verify, shared, .. } = self;
         drop(peers);
         // Drop the inbox, so that further requests fail immediately.
         drop(inbox);
 
+        wal.submit(wal_tasks)?;
         let mut outputs = Vec::new();
         member.stop_and_verify(wal.into_writer()?, verify, &mut outputs)?;
         for output in outputs {
@@ -127,10 +190,8 @@ impl Core {
         Ok(())
     }
 
-    /// Waits for input or for the member's next timer, and passes a batch of inputs to the member.
-    /// Returns the current time.
-    fn receive_inputs(&mut self) -> Result<u64, Fatal> {
-        let first = self.wait_for_message();
+    /// Passes `first` and a batch of queued inputs to the member. Returns the current time.
+    fn handle_inputs(&mut self, first: Option<Message>) -> Result<u64, Fatal> {
         let now = self.clock.now_ms();
 
         // If a tick is due, give the member a current view of its connections and its I/O.
@@ -172,8 +233,7 @@ impl Core {
                     self.member.handle(now, Input::ApplyDone(done))?;
                     self.recorder.record_apply(&self.member, took, self.shared.limits.slow_apply);
                 }
-                // This message only wakes the thread for the peer queue.
-                Message::Peers => {}
+                Message::Wake => {}
             }
         }
 
@@ -238,8 +298,7 @@ impl Core {
         }
     }
 
-    /// Updates the transport after a membership change, and moves the WAL to its own thread when
-    /// the first peer is added.
+    /// Updates the transport after a membership change.
     fn on_members_changed(&mut self) {
         let applied = self.member.applied().clone();
         self.peers.sync_members(&applied);
@@ -249,32 +308,14 @@ impl Core {
         self.host.on_role(self.member.is_learner());
 
         self.shared.status.set_may_block(!self.member.is_pipelined());
-        if self.member.is_pipelined()
-            && let Err(e) = self.wal.spawn_thread(&self.inbox_sender, &self.shared.lifecycle)
-        {
-            self.shared.lifecycle.fail(e);
-        }
     }
 
-    /// Steps the member again after each WAL sync on this thread, but only a few times. Expiring
-    /// leases cause one sync after another, which must not keep out keepalives and finished jobs.
-    fn run_steps(&mut self, now: u64) -> Result<(), Fatal> {
-        for _ in 0..STEPS_MAX {
-            let has_synced = self.step(now)?;
-            if !has_synced {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Steps the member and dispatches its effects. Returns whether the WAL was synced on this
-    /// thread, in which case the next step can follow at once.
-    fn step(&mut self, now: u64) -> Result<bool, Fatal> {
+    /// Steps the member and dispatches its effects.
+    fn step(&mut self, now: u64) -> Result<(), Fatal> {
         let started = Instant::now();
         let compacts = self.member.compacts_at(now);
         let applies_inline = !self.member.is_pipelined();
-        self.shared.status.enter_stage(Stall::Apply);
+        self.shared.status.record_step(started);
 
         // One entry can take any time to apply, and a restart would only replay it.
         let effects = if applies_inline && self.member.apply_gap() > 0 {
@@ -293,22 +334,18 @@ impl Core {
             self.shared.scheduler.charge(took, started + took);
         }
 
-        self.dispatch(now, effects)
+        self.dispatch(effects);
+        Ok(())
     }
 
-    /// Carries out a step's effects. Returns whether the WAL was synced on this thread.
-    fn dispatch(&mut self, now: u64, effects: Effects<Responder>) -> Result<bool, Fatal> {
+    /// Carries out a step's effects, and queues its WAL tasks.
+    fn dispatch(&mut self, effects: Effects<Responder>) {
         self.peers.send(effects.messages);
 
         // Update the health status before a client learns that its defragmentation has finished.
         self.update_health();
         self.deliver(effects.outputs);
-
-        self.shared.status.enter_stage(Stall::Wal);
-        let synced = watchdog::pause(|| self.wal.submit(effects.wal_tasks))?;
-        let Some(done) = synced else { return Ok(false) };
-        self.member.handle(now, Input::WalSynced(Box::new(done)))?;
-        Ok(true)
+        self.wal_tasks.extend(effects.wal_tasks);
     }
 
     /// Makes the member's current status visible to the other threads.

@@ -13,8 +13,8 @@ pub enum Message {
     Input(Input<Responder>),
     /// An apply job finished. Its duration is for the metrics.
     Applied(Box<ApplyDone>, Duration),
-    /// Wakes the core thread because its separate peer queue has input.
-    Peers,
+    /// Only ends a wait for messages, for example because peer events are queued.
+    Wake,
 }
 
 impl From<Input<Responder>> for Message {

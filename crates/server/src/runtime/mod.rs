@@ -47,6 +47,7 @@ mod shared;
 mod slow;
 #[cfg_attr(not(feature = "trace-export"), path = "disabled/spans.rs")]
 mod spans;
+mod standby;
 mod start;
 mod stats;
 mod status;

@@ -112,7 +112,7 @@ pub fn channel(
     remotes: &[MemberInfo],
 ) -> Result<(PeerHandler, Peers), member::Fatal> {
     let (to_validate, unvalidated) = unbounded();
-    let (sender, inputs) = queue::bypass(inbox.clone(), || inbox::Message::Peers);
+    let (sender, inputs) = queue::bypass(inbox.clone(), || inbox::Message::Wake);
     let sender = Arc::new(sender);
     let waiting = Arc::<AtomicUsize>::default();
     let local_id = identity.member;

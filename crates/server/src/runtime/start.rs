@@ -231,7 +231,7 @@ fn serve(
     let core = core::Core {
         backup: wiring.start_backup()?,
         member,
-        wal,
+        wal_tasks: Vec::new(),
         peers,
         forwarder: Forwarder::start(shared.clone(), credentials.connector.clone(), inbox.clone())?,
         apply_jobs: super::apply_thread::start(inbox.clone(), shared.lifecycle.clone())?,
@@ -251,7 +251,7 @@ fn serve(
     };
     listeners.prepare_host(&*host)?;
     events::serving(config, identity.member_id);
-    let core = spawn("core", move || core.run())?;
+    let core = spawn("core", move || core.run(wal))?;
 
     // Serve clients until the member stops.
     let handler = |worker| wiring.client_handler(worker, &streams, &transport);

@@ -17,8 +17,8 @@ pub struct Status {
     leader_id: AtomicU64,
     wait: Mutex<Option<Wait>>,
     stall: Mutex<Option<Stall>>,
-    /// The stage that the core thread has entered last, and when.
-    stage: Mutex<Option<(Stall, Instant)>>,
+    /// When the member's last step began.
+    stepped_at: Mutex<Option<Instant>>,
     may_block: AtomicBool,
     /// Whether this member is a learner.
     learner: AtomicBool,
@@ -50,7 +50,7 @@ impl Status {
             leader_id: AtomicU64::new(member.leader().0),
             wait: Mutex::new(member.wait()),
             stall: Mutex::default(),
-            stage: Mutex::default(),
+            stepped_at: Mutex::default(),
             may_block: AtomicBool::new(!member.is_pipelined()),
             learner: AtomicBool::new(member.is_learner()),
             is_replica: member.is_replica(),
@@ -101,17 +101,18 @@ impl Status {
 
     /// Returns [`Member::stall`], unless the core thread is blocked and cannot update it.
     pub fn stall(&self) -> Option<Stall> {
-        self.blocked_stage().or_else(|| *self.stall.lock())
+        let is_applying = self.is_blocked() && !self.is_core_stuck();
+        if is_applying { Some(Stall::Apply) } else { *self.stall.lock() }
     }
 
-    /// Returns the stage in which the core thread has been blocked for a request timeout.
-    pub fn blocked_stage(&self) -> Option<Stall> {
-        let (stage, since) = (*self.stage.lock())?;
-        (since.elapsed() >= self.timeout && !self.is_core_stuck()).then_some(stage)
+    /// Returns whether the core thread has spent a request timeout in one step.
+    pub fn is_blocked(&self) -> bool {
+        let stepped_at = *self.stepped_at.lock();
+        stepped_at.is_some_and(|at| at.elapsed() >= self.timeout)
     }
 
-    /// Returns whether the core thread itself syncs and applies, as that of a lone member with few
-    /// CPUs does. A hung disk then stops the member's timers too.
+    /// Returns whether the core thread itself applies entries, as that of a lone member with few
+    /// CPUs does. A disk read that hangs then stops the member's timers too.
     pub fn may_block(&self) -> bool {
         self.may_block.load(Ordering::Relaxed)
     }
@@ -124,9 +125,8 @@ impl Status {
         *self.stall.lock() = stall;
     }
 
-    /// Records what to report if the core thread blocks before its next call.
-    pub fn enter_stage(&self, stage: Stall) {
-        *self.stage.lock() = Some((stage, Instant::now()));
+    pub fn record_step(&self, now: Instant) {
+        *self.stepped_at.lock() = Some(now);
     }
 
     /// Subscribes to the overall gRPC health status.

@@ -111,6 +111,10 @@ async fn check_lone_member_with_hung_wal(cpus: usize) {
     assert_eq!(failure.message(), "etcdserver: request timed out");
     cluster.wait_until("the member is not ready", async || !is_ready()).await;
 
+    for path in ["/v3/maintenance/status", "/v3/cluster/member/list", "/v3/lease/leases"] {
+        assert_eq!(web::send(&address, "POST", path, &[], "{}").status, 200, "{path}");
+    }
+
     let is_logged = async || cluster.server(0).log().contains(HUNG_DISK_WARNING);
     cluster.wait_until("the hang is logged", is_logged).await;
     assert!(cluster.metric(0, "oxetcd_disk_pending_sync_seconds") > 0.0);

@@ -274,7 +274,7 @@ impl Handler {
         let shared = self.shared.clone();
         async move {
             sleep(shared.limits.timeout).await;
-            while shared.status.blocked_stage().is_none() {
+            while !shared.status.is_blocked() {
                 sleep(STALL_POLL_INTERVAL).await;
             }
             api::Error::Timeout
