@@ -1,5 +1,6 @@
 //! Collects the data for `check doctor`. Each round queries all endpoints concurrently and gets a
-//! share of the timeout.
+//! share of the timeout. In the doctor, a member that appears to work gets a whole request timeout
+//! for each step, because it may only have a slow disk.
 
 use super::{Diagnostics, Hash, Liveness, Member, Scrape, State, progress, reachability, space};
 use crate::globals::Ctl;
@@ -49,12 +50,39 @@ const OTHER_CLUSTER_HINT: &str = "the server at this member's client URL belongs
 const DOWNGRADE_HINT: &str = "not contacted, because it is less secure than --endpoints; advertise \
                               an https URL, or add this one to --endpoints";
 
+#[derive(Clone, Copy)]
+struct Timeouts {
+    /// A tenth of the command timeout.
+    share: Duration,
+    /// Minimum timeout at a member that appears to work. Zero for samples, which must be prompt.
+    request: Duration,
+}
+
+/// Returns how long the doctor waits for a request to a member that appears to work.
+fn request_timeout(ctl: &Ctl) -> Duration {
+    let timeout = if ctl.is_timeout_given() { ctl.timeout() } else { REQUEST_TIMEOUT };
+    timeout.max(INSPECT_TIMEOUT_MIN)
+}
+
+/// Extends `short` to `long` if a member appears to work: its metrics, which need neither the disk
+/// nor a login, show a leader and no stall.
+fn step_timeout(scrape: &Result<Scrape, String>, short: Duration, long: Duration) -> Duration {
+    let Ok(Scrape { metrics, .. }) = scrape else { return short };
+
+    let has_leader = metrics.sum("etcd_server_has_leader") == Some(1.0);
+    let is_stalled = metrics.sum("oxetcd_server_stalled").is_some_and(|causes| causes > 0.0);
+    if has_leader && !is_stalled { short.max(long) } else { short }
+}
+
 /// Collects the status, metrics, alarms and hashes of all members.
 pub async fn examine(ctl: &Ctl) -> Diagnostics {
     let started = Instant::now();
     let share = ctl.timeout() / 10;
+    let timeouts = Timeouts { share, request: request_timeout(ctl) };
 
-    let mut diagnostics = Diagnostics::new(ctl, members(ctl).await);
+    let listed = newest_given_list(ctl, share).await;
+    let members = members_within(ctl, listed.as_deref(), timeouts).await;
+    let mut diagnostics = Diagnostics::new(ctl, members);
     let sampled = Instant::now();
 
     let left = ctl.timeout().saturating_sub(started.elapsed()).max(share * 4);
@@ -84,8 +112,7 @@ async fn query_again(ctl: &Ctl, members: &[Member], mut member: Member) -> Membe
         return member;
     }
 
-    let timeout = if ctl.is_timeout_given() { ctl.timeout() } else { REQUEST_TIMEOUT };
-    let timeout = timeout.max(INSPECT_TIMEOUT_MIN);
+    let timeout = request_timeout(ctl);
 
     if let Some(error) = &member.direct_error {
         let target = Member { state: Err(error.clone()), ..member.clone() };
@@ -126,20 +153,28 @@ pub async fn members(ctl: &Ctl) -> Vec<Member> {
 
 /// Like [`members`], but starts from a member list that is already known.
 pub(super) async fn members_of(ctl: &Ctl, listed: Option<&[pb::Member]>) -> Vec<Member> {
-    let share = ctl.timeout() / 10;
-    let mut members = query_all(ctl, listed, share).await;
+    let timeouts = Timeouts { share: ctl.timeout() / 10, request: Duration::ZERO };
+    members_within(ctl, listed, timeouts).await
+}
+
+async fn members_within(
+    ctl: &Ctl,
+    listed: Option<&[pb::Member]>,
+    timeouts: Timeouts,
+) -> Vec<Member> {
+    let mut members = query_all(ctl, listed, timeouts).await;
 
     // That list may be stale. If one of the members just queried has a newer one, query again.
     if let Some(newest) = newest_list_of(&members)
         && Some(&newest[..]) != listed
     {
-        members = query_all(ctl, Some(&newest), share).await;
+        members = query_all(ctl, Some(&newest), timeouts).await;
     }
 
     // The members that have responded know which others are worth asking for. Those add their own
     // knowledge of the rest.
     reachability::set_liveness(&mut members);
-    let timeout = (share * 6).max(INSPECT_TIMEOUT_MIN);
+    let timeout = (timeouts.share * 6).max(INSPECT_TIMEOUT_MIN);
     let relayed = members.iter().map(|member| relay(ctl, &members, member, timeout));
     let relayed = futures_util::future::join_all(relayed).await;
     for (member, relayed) in members.iter_mut().zip(relayed) {
@@ -309,15 +344,15 @@ fn authority(endpoint: &str) -> String {
     Address::parse(endpoint).authority().to_owned()
 }
 
-/// Queries all listed members and user-given endpoints concurrently. `share` is a fraction of the
-/// command timeout: each query may take `3 * share`, and the requests that follow it `4 * share`.
-async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) -> Vec<Member> {
+/// Queries all listed members and user-given endpoints concurrently. Each query may take three
+/// shares, and the requests that follow it four, unless [`step_timeout`] extends that.
+async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, timeouts: Timeouts) -> Vec<Member> {
     let mut tasks = tokio::task::JoinSet::new();
     for (position, member) in plan(listed, &ctl.context.config).into_iter().enumerate() {
-        let client = ctl.client.with_endpoint(&member.endpoint).with_timeout(share * 3);
+        let client = ctl.client.with_endpoint(&member.endpoint).with_timeout(timeouts.share * 3);
         let context = ctl.context.clone();
         tasks.spawn(async move {
-            let member = query_member(member, &client, &context, share).await;
+            let member = query_member(member, &client, &context, timeouts).await;
             (position, member)
         });
     }
@@ -420,7 +455,7 @@ async fn query_member(
     member: Member,
     client: &Client,
     context: &HintContext,
-    share: Duration,
+    timeouts: Timeouts,
 ) -> Member {
     if member.endpoint.is_empty() {
         return Member {
@@ -435,11 +470,12 @@ async fn query_member(
     }
 
     // Fetch the status and the metrics concurrently.
+    let share = timeouts.share;
     let endpoint = [member.endpoint.clone()];
     let mut page = std::pin::pin!(futures_util::future::maybe_done(metrics(&endpoint[0], context)));
     let request = run_until_endpoints_fail(context, &endpoint, status(client));
     let (response, _) = tokio::join!(request, tokio::time::timeout(share * 3, page.as_mut()));
-    let response = response.flatten();
+    let mut response = response.flatten();
 
     // Wait longer for a member that responds, because only the metrics show its stalls.
     if response.is_some() {
@@ -447,9 +483,20 @@ async fn query_member(
     }
     let scrape = page.take_output().unwrap_or_else(|| Err(METRICS_TIMED_OUT.into()));
 
-    let client = client.with_timeout((share * 4).max(INSPECT_TIMEOUT_MIN));
+    // The login and the status may both wait for a disk sync.
+    let status_timeout = step_timeout(&scrape, share * 3, timeouts.request);
+    if response.is_none() && status_timeout > share * 3 {
+        let client = client.with_timeout(status_timeout);
+        response = run_until_endpoints_fail(context, &endpoint, status(&client)).await.flatten();
+    }
+
+    let short_timeout = (share * 4).max(INSPECT_TIMEOUT_MIN);
+    let short_client = client.with_timeout(short_timeout);
     let Some(response) = response else {
-        return without_status(Member { scrape, ..member }, &client, context, share * 2).await;
+        // Hints quote the timeout.
+        let context = HintContext { timeout: status_timeout, ..context.clone() };
+        return without_status(Member { scrape, ..member }, &short_client, &context, share * 2)
+            .await;
     };
 
     let mut member = with_status(member, response, scrape);
@@ -458,8 +505,9 @@ async fn query_member(
     }
 
     // Probe the member, and fetch the reports that only oxetcd serves.
+    let client = client.with_timeout(step_timeout(&member.scrape, short_timeout, timeouts.request));
     let (read, activity, limits, inspection) = tokio::join!(
-        probe(&client, &member),
+        probe(&short_client, &member),
         client.send(ActivityRequest {}),
         client.send(LimitsRequest {}),
         client.send(InspectRequest::default()),
@@ -715,8 +763,9 @@ async fn fetch_hashes(ctl: &Ctl, diagnostics: &mut Diagnostics, left: Duration) 
 
     let mut tasks = tokio::task::JoinSet::new();
     for (index, state) in voters {
-        let timeout = hash_timeout(left, ctl.is_timeout_given(), state.size);
-        let endpoint = &diagnostics.members[index].endpoint;
+        let Member { endpoint, scrape, .. } = &diagnostics.members[index];
+        let timeout = step_timeout(scrape, left, request_timeout(ctl));
+        let timeout = hash_timeout(timeout, ctl.is_timeout_given(), state.size);
         let client = ctl.client.with_endpoint(endpoint).with_timeout(timeout);
         tasks.spawn(async move { (index, client.send(pb::HashKvRequest { revision }).await) });
     }
@@ -824,6 +873,17 @@ mod tests {
             result.len() == 3 && result[2].endpoint == "c:1" && result[2].is_listed,
             "{result:?}"
         );
+    }
+
+    #[test]
+    fn only_a_member_that_appears_to_work_gets_a_request_timeout() {
+        let short = Duration::from_secs(1);
+        let timeout = |page: &str| step_timeout(&Ok(parse_metrics(page)), short, REQUEST_TIMEOUT);
+
+        assert_eq!(timeout("etcd_server_has_leader 1"), REQUEST_TIMEOUT);
+        assert_eq!(timeout("etcd_server_has_leader 0"), short);
+        assert_eq!(timeout("etcd_server_has_leader 1\noxetcd_server_stalled 1"), short);
+        assert_eq!(step_timeout(&Err(METRICS_TIMED_OUT.into()), short, REQUEST_TIMEOUT), short);
     }
 
     #[test]
