@@ -1777,6 +1777,15 @@ mod tests {
     }
 
     #[test]
+    fn failed_probe_of_a_stalled_member_is_not_reported() {
+        let mut diagnostics = cluster(3);
+        diagnostics.members[1].probe = Some(Err("context deadline exceeded".into()));
+        export(&mut diagnostics, 1, &stalled(2, "wal"));
+
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "stall", "m2"));
+    }
+
+    #[test]
     fn failed_probe_is_critical() {
         let mut diagnostics = cluster(3);
         diagnostics.members[1].probe = Some(Err("context deadline exceeded".into()));

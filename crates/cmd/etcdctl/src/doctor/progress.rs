@@ -147,9 +147,9 @@ fn describe_leader(diagnostics: &Diagnostics) -> String {
     format!("the former leader ({})", names.join(" or "))
 }
 
-/// Reports each linearizable read that has failed or was slow.
+/// Reports each linearizable read that has failed or was slow, unless a stall explains it.
 pub(super) fn check_probes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    for member in diagnostics.current() {
+    for member in diagnostics.current().filter(|member| member.stall.is_none()) {
         let (severity, problem) = match &member.probe {
             Some(Err(error)) => (Critical, format!("a linearizable read failed ({error})")),
             _ if member.is_slow => (Warning, "a linearizable read was slow".to_owned()),
