@@ -1786,6 +1786,22 @@ mod tests {
     }
 
     #[test]
+    fn hung_go_member_of_an_earlier_term_is_not_the_leader() {
+        let mut diagnostics = cluster(3);
+        lose_leader(&mut diagnostics.members[1..]);
+        diagnostics.members[1].state.as_mut().unwrap().term = 1;
+        assert_eq!(diagnostics.leader(), Some((1, 0)), "m1 still serves reads");
+
+        diagnostics.members[0].probe = Some(Err("context deadline exceeded".into()));
+        export(&mut diagnostics, 0, "etcd_server_version 1");
+        export(&mut diagnostics, 1, &stalled(1, "replication"));
+
+        let finding = diagnose(&diagnostics).remove(0);
+        assert_eq!(finding.problem, "replication from the former leader (m2 or m3) is stalled");
+        assert!(finding.remedy.starts_with("check the member's disk"), "{finding:?}");
+    }
+
+    #[test]
     fn failed_probe_is_critical() {
         let mut diagnostics = cluster(3);
         diagnostics.members[1].probe = Some(Err("context deadline exceeded".into()));

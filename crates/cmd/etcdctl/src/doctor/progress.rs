@@ -81,7 +81,7 @@ pub(super) fn check_stalls(diagnostics: &Diagnostics, findings: &mut Vec<Finding
         if let Some(stall) = member.stall
             && !is_explained
         {
-            let (mut problem, remedy) = describe(stall, &describe_leader(diagnostics));
+            let (mut problem, remedy) = describe(member, stall, &describe_leader(diagnostics));
             if let Some(pending) = pending {
                 problem += &format!("; {pending}");
             }
@@ -113,11 +113,17 @@ fn describe_pending_sync(diagnostics: &Diagnostics, member: &Member) -> Option<S
 }
 
 /// Returns the problem and the remedy of a stall.
-fn describe(stall: Stall, leader: &str) -> (String, &'static str) {
+fn describe(member: &Member, stall: Stall, leader: &str) -> (String, &'static str) {
     match stall {
         Stall::Wal => ("WAL syncs are stalled".into(), DISK_REMEDY),
         Stall::Backend => ("backend flushes are stalled".into(), DISK_REMEDY),
         Stall::Apply => ("apply is stalled".into(), "check its disk and its slow requests"),
+        // Go etcd cannot report a hung disk, so the leader sees only this effect of it.
+        Stall::Replication if member.is_go() => (
+            format!("replication from {leader} is stalled"),
+            "check the member's disk and its log; otherwise check that large packets pass from the \
+             leader (MTU)",
+        ),
         Stall::Replication => (
             format!("replication from {leader} is stalled"),
             "check that large packets pass from the leader (MTU), above all if several members are \

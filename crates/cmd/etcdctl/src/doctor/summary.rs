@@ -27,9 +27,14 @@ impl Diagnostics {
     pub fn leader(&self) -> Option<(u64, u64)> {
         // A learner still names its last leader when that one is gone. Only a replica forgets it.
         let informed = states(self).filter(|(member, _)| !member.is_learner || member.is_replica());
-        let claims = informed.map(|(_, state)| (state.leader, state.term));
 
-        // A deposed leader may not know it yet.
+        // A deposed leader may not know it yet. A read outweighs a higher term, because an isolated
+        // member without pre-vote raises its term and deposes no leader.
+        let newest_term = states(self).map(|(_, state)| state.term).max()?;
+        let current = informed
+            .filter(|(member, state)| state.term == newest_term || member.has_served_read());
+
+        let claims = current.map(|(_, state)| (state.leader, state.term));
         claims.filter(|(leader, _)| *leader != 0).max_by_key(|(_, term)| *term)
     }
 
