@@ -1802,6 +1802,13 @@ mod tests {
     }
 
     #[test]
+    fn sync_that_spans_the_window_is_a_slow_disk() {
+        let mut diagnostics = cluster(3);
+        export(&mut diagnostics, 1, "oxetcd_disk_pending_sync_seconds 1.2");
+        assert_eq!(finding_keys(&diagnostics), one(Warning, "disk", "m2"));
+    }
+
+    #[test]
     fn failed_probe_is_critical() {
         let mut diagnostics = cluster(3);
         diagnostics.members[1].probe = Some(Err("context deadline exceeded".into()));

@@ -9,9 +9,9 @@ use super::{Diagnostics, Finding, Member, trust};
 use crate::metrics::PENDING_SYNC;
 use member::Stall;
 
-/// Age of a pending sync, in seconds, from which it is reported although nothing has stalled yet.
-/// It exceeds the default request timeout.
-const PENDING_SYNC_MAX_S: f64 = 10.0;
+/// Age of a pending sync, in seconds, from which it is reported. A longer sync may span the
+/// doctor's whole window, in which case no histogram counts it.
+const PENDING_SYNC_MAX_S: f64 = 1.0;
 
 const DISK_REMEDY: &str = "check its disk or volume, and the kernel log; a restart does not help";
 
@@ -71,7 +71,7 @@ fn own_stall(member: &Member) -> Option<Stall> {
     serde_json::from_value::<Stall>(cause.into()).ok().filter(|stall| *stall != Stall::Quorum)
 }
 
-/// Reports the stalled members, and the syncs that will stall one.
+/// Reports the stalled members, and the pending syncs that may stall one.
 pub(super) fn check_stalls(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     for member in diagnostics.current() {
         let pending = describe_pending_sync(diagnostics, member);
@@ -86,10 +86,8 @@ pub(super) fn check_stalls(diagnostics: &Diagnostics, findings: &mut Vec<Finding
                 problem += &format!("; {pending}");
             }
             findings.push(member.finding(Critical, "stall", problem, remedy));
-        } else if let Some(pending) = pending
-            && pending_sync_s(member) >= PENDING_SYNC_MAX_S
-        {
-            findings.push(member.finding(Warning, "stall", pending, DISK_REMEDY));
+        } else if let Some(pending) = pending {
+            findings.push(member.finding(Warning, "disk", pending, DISK_REMEDY));
         }
     }
 }
@@ -101,7 +99,9 @@ fn pending_sync_s(member: &Member) -> f64 {
 /// Describes a sync that has been pending at `member` for a second or more. Members with the same
 /// stall get the same text, so that the report joins their findings.
 fn describe_pending_sync(diagnostics: &Diagnostics, member: &Member) -> Option<String> {
-    let is_alike = |other: &&Member| other.stall == member.stall && pending_sync_s(other) >= 1.0;
+    let is_alike = |other: &&Member| {
+        other.stall == member.stall && pending_sync_s(other) >= PENDING_SYNC_MAX_S
+    };
     if !is_alike(&member) {
         return None;
     }
