@@ -41,7 +41,7 @@ pub use node::Fill;
 pub use read_ahead::READ_AHEAD_KEYS;
 pub use reclaim::ReclaimCursor;
 pub use snapshot::DbSnapshot;
-pub use tx::{CopyCursor, WriteTx};
+pub use tx::{Copier, CopyCursor, WriteTx};
 pub use view::{Range, ScanReader, View};
 
 /// Callback that background work invokes after each small step, with the number of bytes processed.

@@ -765,7 +765,7 @@ fn fits_inline(node: &Node, page_size: usize) -> bool {
     }
 }
 
-/// The progress of [`View::copy_bucket`]. The default is the start of the bucket.
+/// The progress of [`Copier::copy_bucket`]. The default is the start of the bucket.
 #[derive(Clone, Debug, Default)]
 pub struct CopyCursor {
     last_key: Option<Bytes>,
@@ -784,33 +784,46 @@ impl CopyCursor {
     }
 }
 
-impl View {
-    /// Appends the pairs of bucket `name` that follow `cursor` to that bucket of `target`, if
+/// Copies buckets from a view into another database. Small buckets share a transaction, because
+/// each commit costs two syncs.
+pub struct Copier<'a> {
+    source: &'a View,
+    target: &'a Db,
+    tx: Option<WriteTx>,
+    /// Number of pairs in `tx`.
+    pending_pairs: usize,
+    /// Size of their keys and values, in bytes.
+    pending_bytes: usize,
+}
+
+impl<'a> Copier<'a> {
+    /// Creates a copier. `target` must have no other write transaction while it is in use.
+    pub fn new(source: &'a View, target: &'a Db) -> Copier<'a> {
+        Copier { source, target, tx: None, pending_pairs: 0, pending_bytes: 0 }
+    }
+
+    /// Appends the pairs of bucket `name` that follow `cursor` to that bucket of the target, if
     /// `keep(bucket, key, value)` is true. Stops once it has copied more than `max_bytes` of keys
-    /// and values. Returns whether it has reached the end. The pairs are durable on return.
+    /// and values. Returns whether it has reached the end.
     pub fn copy_bucket(
-        &self,
-        target: &Db,
+        &mut self,
         name: &[u8],
         cursor: &mut CopyCursor,
         max_bytes: usize,
         keep: &dyn Fn(&[u8], &Bytes, &Bytes) -> bool,
         yield_hook: YieldHook<'_>,
     ) -> Result<bool, Error> {
-        let mut tx = target.begin()?;
-        tx.create_bucket(name)?;
-        tx.set_sequence(name, self.sequence(name)?.unwrap_or(0))?;
+        let source = self.source;
+        self.tx()?.create_bucket(name)?;
+        self.tx()?.set_sequence(name, source.sequence(name)?.unwrap_or(0))?;
 
         let start = cursor.last_key.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut range = self.range(name, start, Bound::Unbounded)?;
+        let mut range = source.range(name, start, Bound::Unbounded)?;
 
         let mut bytes = 0;
-        let mut committed_bytes = 0;
-        let mut committed_pairs = cursor.pairs;
-        let is_at_end = loop {
-            let Some((key, value, flags)) = range.advance()? else { break true };
+        while let Some((key, value, flags)) = range.advance()? {
             if bytes > max_bytes {
-                break false;
+                return Ok(false);
             }
             if flags & BUCKET_FLAG != 0 {
                 return Err(Error::Misuse(
@@ -826,19 +839,36 @@ impl View {
 
             cursor.pairs += 1;
             bytes += key.len() + value.len();
-            tx.put(name, key, value, Fill::Append)?;
+            self.pending_pairs += 1;
+            self.pending_bytes += key.len() + value.len();
+            self.tx()?.put(name, key, value, Fill::Append)?;
 
-            if cursor.pairs - committed_pairs == COPY_KEYS || bytes - committed_bytes >= COPY_BYTES
-            {
-                tx.commit_throttled(yield_hook)?;
-                committed_pairs = cursor.pairs;
-                committed_bytes = bytes;
-                tx = target.begin()?;
+            if self.pending_pairs == COPY_KEYS || self.pending_bytes >= COPY_BYTES {
+                self.commit(yield_hook)?;
             }
-        };
+        }
+        Ok(true)
+    }
 
-        tx.commit_throttled(yield_hook)?;
-        Ok(is_at_end)
+    /// Makes the pairs that have been copied durable.
+    pub fn commit(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        self.pending_pairs = 0;
+        self.pending_bytes = 0;
+        self.tx.take().map_or(Ok(()), |tx| tx.commit_throttled(yield_hook))
+    }
+
+    /// Commits twice after the last bucket, so that both meta pages describe the complete copy.
+    /// Otherwise, falling back to the older meta page would expose a partial copy.
+    pub fn finish(mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        self.commit(yield_hook)?;
+        self.target.begin()?.commit_throttled(yield_hook)
+    }
+
+    fn tx(&mut self) -> Result<&mut WriteTx, Error> {
+        match &mut self.tx {
+            Some(tx) => Ok(tx),
+            none => Ok(none.insert(self.target.begin()?)),
+        }
     }
 }
 
@@ -872,19 +902,13 @@ impl Db {
         yield_hook: YieldHook<'_>,
     ) -> Result<(), Error> {
         let view = self.view();
+        let mut copier = Copier::new(&view, target);
         for name in view.buckets()? {
             let cursor = &mut CopyCursor::default();
-            view.copy_bucket(target, &name, cursor, usize::MAX, keep, yield_hook)?;
+            copier.copy_bucket(&name, cursor, usize::MAX, keep, yield_hook)?;
         }
 
-        target.finish_copy(yield_hook)
-    }
-
-    /// Commits once more after the last bucket has been copied into this database, so that both
-    /// meta pages describe the complete copy. Otherwise, falling back to the older meta page would
-    /// expose a partial copy.
-    pub fn finish_copy(&self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
-        self.begin()?.commit_throttled(yield_hook)
+        copier.finish(yield_hook)
     }
 
     /// Runs [`Db::copy_to`] into a new file with the same page size. `path` must not exist. The

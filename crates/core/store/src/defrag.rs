@@ -11,7 +11,7 @@ use crate::index::Rev;
 use crate::records::RecordTable;
 use crate::store::{SharedCheckpointer, bolt_options};
 use crate::{Error, Flush, Store, schema};
-use bolt::{Checksums, CopyCursor, Db, YieldHook};
+use bolt::{Checksums, Copier, CopyCursor, Db, YieldHook};
 use disk::SharedDisk;
 use std::path::{Path, PathBuf};
 
@@ -138,11 +138,13 @@ impl Defragment {
         }
 
         let view = self.from.view();
+        let mut copier = Copier::new(&view, &copy);
         let keep_all = &|_: &[u8], _: &_, _: &_| true;
         let key_bucket = schema::KEY.as_bytes();
         let is_complete =
-            view.copy_bucket(&copy, key_bucket, &mut self.cursor, bytes, keep_all, yield_hook)?;
+            copier.copy_bucket(key_bucket, &mut self.cursor, bytes, keep_all, yield_hook)?;
         if !is_complete {
+            copier.commit(yield_hook)?;
             self.check_space()?;
             return Ok(None);
         }
@@ -150,9 +152,9 @@ impl Defragment {
         self.check_count()?;
         for name in view.buckets()?.iter().filter(|name| *name != key_bucket) {
             let cursor = &mut CopyCursor::default();
-            view.copy_bucket(&copy, name, cursor, usize::MAX, keep_all, yield_hook)?;
+            copier.copy_bucket(name, cursor, usize::MAX, keep_all, yield_hook)?;
         }
-        copy.finish_copy(yield_hook)?;
+        copier.finish(yield_hook)?;
         Ok(Some(copy))
     }
 

@@ -454,6 +454,24 @@ fn copy_splits_large_values_across_commits() {
     assert!(content(&copy.view()) == content(&db.view()));
 }
 
+#[test]
+fn copy_commits_small_buckets_together() {
+    let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }).shared();
+    let db = Db::open(disk.clone(), Path::new("/db"), options(4096)).unwrap();
+    let mut tx = db.begin().unwrap();
+    for name in b'a'..=b'j' {
+        tx.create_bucket(&[name]).unwrap();
+    }
+    tx.commit().unwrap();
+
+    let copy = Db::open(disk, Path::new("/copy"), options(4096)).unwrap();
+    let before = copy.view().txid();
+    db.copy_to(&copy, &|_| ()).unwrap();
+
+    assert_eq!(copy.view().txid() - before, 2);
+    assert_eq!(copy.view().buckets().unwrap().len(), 10);
+}
+
 /// A transaction that is dropped or fails on a full disk returns its pages to the freelist.
 #[test]
 fn aborted_transactions_have_no_effect() {
