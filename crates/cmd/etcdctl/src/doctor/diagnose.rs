@@ -491,6 +491,12 @@ pub(super) fn withholds_vote(member: &Member) -> bool {
 fn no_single_leader(diagnostics: &Diagnostics, leaders: &BTreeSet<u64>) -> Option<Finding> {
     let is_untrusted = voters(diagnostics).any(|member| trust::is_affected(diagnostics, member));
 
+    // A hung member still names its last leader.
+    let is_named_by_working_member = |leader: &&u64| {
+        states(diagnostics).any(|(member, state)| state.leader == **leader && !member.is_failing())
+    };
+    let rivals = leaders.iter().filter(is_named_by_working_member).count();
+
     if leaders.is_empty() && is_untrusted {
         let problem = "no member that has responded has a leader";
         Some(cluster_finding(Critical, "leader", problem, "correct the peer certificates"))
@@ -504,7 +510,7 @@ fn no_single_leader(diagnostics: &Diagnostics, leaders: &BTreeSet<u64>) -> Optio
         let remedy = "check the members' logs for elections and the network between their peer \
                       URLs, then run the check again";
         Some(cluster_finding(Critical, "leader", "no member has a leader", remedy))
-    } else if leaders.len() > 1 && clusters(diagnostics).len() == 1 {
+    } else if rivals > 1 && clusters(diagnostics).len() == 1 {
         let problem = "members report different leaders: an election is in progress";
         let remedy = "run the check again; if this persists, check the network between the members";
         Some(cluster_finding(Warning, "leader", problem, remedy))
@@ -1783,6 +1789,16 @@ mod tests {
         export(&mut diagnostics, 1, &stalled(2, "wal"));
 
         assert_eq!(finding_keys(&diagnostics), one(Critical, "stall", "m2"));
+    }
+
+    #[test]
+    fn hung_former_leader_is_no_sign_of_an_election() {
+        let mut diagnostics = cluster(3);
+        diagnostics.members[2].state.as_mut().unwrap().leader = 3;
+        assert!(remedy_for(&diagnostics, "leader").is_some());
+
+        diagnostics.members[2].probe = Some(Err("context deadline exceeded".into()));
+        assert!(remedy_for(&diagnostics, "leader").is_none());
     }
 
     #[test]
