@@ -211,6 +211,18 @@ async fn rejoining_member_that_restarts_as_a_learner_is_ready_only_as_a_voter() 
 }
 
 #[tokio::test]
+async fn learner_is_healthy_but_not_ready() {
+    for binary in [oxetcd_binary()].into_iter().chain(go_etcd("3.7")) {
+        let dir = TempDir::for_cluster("learner-health");
+        let (_voter, learner) = cluster::with_learner(&binary, dir.path()).await;
+        let passes = |path| http::get(&learner.client_address(), path).0.contains("200");
+
+        assert!(passes("/health") && passes("/readyz?exclude=non_learner"), "{binary:?}");
+        assert!(!passes("/readyz"), "{binary:?}");
+    }
+}
+
+#[tokio::test]
 async fn autopilot_removes_a_dead_learner_and_promotes_a_stable_one() {
     let dir = TempDir::for_cluster("autopilot");
     let flags = ["--autopilot", "--autopilot-remove-dead-after=10s", "--max-learners=2"];

@@ -59,14 +59,15 @@ impl<T> Member<T> {
             return Err((responder, e));
         }
 
-        let mut serves_as_replica = self.is_replica();
+        // As in Go etcd, a learner refuses only its clients' reads, not those of its health checks.
+        let mut learner_may_read = self.is_replica() || *principal == Principal::Member;
         if failpoint::mutant!("replicaRefusesReads") {
-            serves_as_replica = false;
+            learner_may_read = false;
         }
 
         match request {
             Request::Range(ref r) if r.serializable => self.read_now(responder, principal, request),
-            Request::Range(_) if self.is_learner() && !serves_as_replica => {
+            Request::Range(_) if self.is_learner() && !learner_may_read => {
                 Err((responder, api::Error::NotSupportedForLearner))
             }
             Request::Txn(ref r) if validate::is_serializable(r) => {
