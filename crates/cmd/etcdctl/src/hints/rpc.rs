@@ -87,8 +87,8 @@ fn timeout_hint(context: &HintContext, probe: &Probe) -> String {
              lost, see etcdctl cluster recover --help"
         ),
         Some(status) => format!(
-            "this member has a leader ({:x}) but did not respond within {}: it is overloaded, or \
-             an election was in progress; run {doctor}, or raise --command-timeout",
+            "this member has a leader ({:x}) but did not respond within {}: a disk hangs, it is \
+             overloaded, or an election was in progress; run {doctor}, or raise --command-timeout",
             status.leader,
             gocompat::format_duration(context.timeout)
         ),
@@ -145,8 +145,8 @@ fn rejection_hint(
     if is(E::Unhealthy) || is(E::MemberNotEnoughStarted) {
         let doctor = context.command_line("check doctor");
         return Some(format!(
-            "start the members that are down first (run {doctor}); wait 5 seconds after a member \
-             starts, then retry"
+            "first start or repair the members that are down or stalled (run {doctor}); wait 5 \
+             seconds after a member starts, then retry"
         ));
     }
 
