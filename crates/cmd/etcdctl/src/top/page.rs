@@ -37,7 +37,9 @@ pub struct Page {
     sampled_at: Option<Instant>,
     /// Whether the next page should have replaced this one.
     is_overdue: bool,
-    /// The age of the tables, if they show the state before a total outage.
+    /// Time since the page was sampled.
+    age: Duration,
+    /// The age of the tables at that time, if they show the state before a total outage.
     tables_age: Option<Duration>,
     /// Says whether clients can read and write.
     availability: Span<'static>,
@@ -92,6 +94,7 @@ impl Page {
         Page {
             sampled_at: Some(now.at),
             is_overdue: false,
+            age: Duration::ZERO,
             tables_age: last_known.map(|last| last.age),
             availability,
             summary,
@@ -104,6 +107,8 @@ impl Page {
     /// Marks the page as old, if a refresh every `interval` should have replaced it by `now`.
     pub fn expire(&mut self, now: Instant, interval: Duration) {
         let age = self.sampled_at.map_or(Duration::ZERO, |at| now - at);
+        self.age = age;
+
         if age > interval + OVERDUE_MAX {
             let text = format!("Waiting for the cluster; this page is {} old.", text::age(age));
             self.availability = Span::styled(text, CRITICAL);
@@ -128,7 +133,7 @@ impl Page {
         }
 
         if let Some(age) = self.tables_age {
-            let text = format!("Last known state, {} ago:", text::age(age));
+            let text = format!("Last known state, {} ago:", text::age(age + self.age));
             lines.push(Line::default());
             lines.extend(wrap(&[Span::styled(text, WARNING)], width));
             first_old_line = first_old_line.or(Some(lines.len()));
@@ -522,9 +527,11 @@ mod tests {
         let diagnostics = std::mem::take(&mut now.diagnostics);
         now.last_known = Some(doctor::LastKnown { age: Duration::from_secs(40), diagnostics });
 
-        let page = Page::new(&now, None, &[]);
+        let mut page = Page::new(&now, None, &[]);
+        page.expire(now.at + Duration::from_secs(5), Duration::from_secs(30));
+
         let text = page.to_text(80);
-        let (live, old) = text.split_once("Last known state, 40 s ago:").unwrap();
+        let (live, old) = text.split_once("Last known state, 45 s ago:").unwrap();
         assert!(live.starts_with("Clients cannot") && old.contains("m1"), "{text}");
         assert!(!has_green(&page));
     }
