@@ -16,6 +16,7 @@ const RULES: &[(&str, Check, &str)] = &[
     (".filter(|_|", |_, _| true, "use `if` instead of a filter that ignores its item"),
     ("drop(", drops_call, "use `let _ =` to ignore a result"),
     ("mutant!(", is_boolean_operand, "give `mutant!` a statement of its own"),
+    ("#[derive(", prints_secret, "this type has a secret; use `api::debug_without_secrets!`"),
     ("fn ", is_unbroken_function, "separate the steps of this function with blank lines"),
 ];
 
@@ -58,6 +59,19 @@ fn drops_call(before: &str, rest: &str) -> bool {
 
     let is_value = ["(", "mem::", "std::mem::"].iter().any(|start| argument.starts_with(start));
     !before.ends_with('.') && argument.ends_with(')') && !is_value
+}
+
+/// Matches a type that derives `Debug` and has a field that is named like a secret.
+fn prints_secret(_: &str, rest: &str) -> bool {
+    let Some((traits, item)) = split_group(&rest["#[derive".len()..]) else { return false };
+    let Some(start) = item.find(['{', ';']) else { return false };
+    let Some((fields, _)) = split_group(&item[start..]) else { return false };
+
+    let is_secret = |word: &str| {
+        let name = word.strip_suffix(':').unwrap_or_default();
+        ["password", "token", "secret", "private_key"].contains(&name)
+    };
+    traits.contains("Debug") && fields.split_whitespace().any(is_secret)
 }
 
 /// Matches `a && !mutant!("name")`, which hides the real condition.

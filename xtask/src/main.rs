@@ -91,6 +91,17 @@ fn docs(check: bool) -> Result<()> {
     Ok(())
 }
 
+/// The messages whose `Debug` is implemented in `crates/core/api/src/secrets.rs`.
+const MESSAGES_WITH_SECRETS: [&str; 7] = [
+    ".authpb.User",
+    ".etcdserverpb.AuthenticateRequest",
+    ".etcdserverpb.AuthenticateResponse",
+    ".etcdserverpb.AuthUserAddRequest",
+    ".etcdserverpb.AuthUserChangePasswordRequest",
+    ".etcdserverpb.InternalAuthenticateRequest",
+    ".oxetcdpb.Login",
+];
+
 fn protos(check: bool) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let fds = protox::compile(PROTOS, [root.join("proto")])?;
@@ -99,6 +110,7 @@ fn protos(check: bool) -> Result<()> {
     std::fs::create_dir_all(&scratch)?;
     let mut config = prost_build::Config::new();
     config.bytes(["."]).enable_type_names().out_dir(&scratch);
+    config.skip_debug(MESSAGES_WITH_SECRETS);
     config.compile_fds(fds)?;
     let result = install(&scratch, &root.join("crates/core/api/src/pb"), check);
     std::fs::remove_dir_all(&scratch)?;

@@ -19,6 +19,7 @@ mod lineage;
 pub mod pb;
 pub mod raft;
 pub mod recipes;
+mod secrets;
 pub mod types;
 pub mod usage;
 pub mod version;

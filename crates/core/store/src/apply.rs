@@ -86,12 +86,8 @@ pub enum Effect {
         remaining: i64,
     },
     AlarmsChanged,
-    /// A token was issued to `user` and must be added to the simple token table, if one is in use.
-    TokenAssigned {
-        user: String,
-        token: String,
-        auth_revision: u64,
-    },
+    /// A token was issued and must be added to the simple token table, if one is in use.
+    TokenAssigned(AssignedToken),
     /// The user was deleted or changed password, so all of the user's tokens are invalid.
     UserTokensInvalidated {
         user: String,
@@ -108,6 +104,16 @@ pub enum Effect {
         term: Term,
     },
 }
+
+/// A simple token that has been issued to a user.
+#[derive(Clone, PartialEq, Eq)]
+pub struct AssignedToken {
+    pub user: String,
+    pub token: String,
+    pub auth_revision: u64,
+}
+
+api::debug_without_secrets!(AssignedToken { user, auth_revision });
 
 /// The result of applying a normal entry.
 #[derive(Debug)]

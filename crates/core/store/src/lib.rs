@@ -57,7 +57,7 @@ pub mod watch;
 mod wheel;
 
 pub use applied::{Applied, KvHash, Lease, RangeStream};
-pub use apply::{ApplyResult, ConfChangeResult, Effect, Reply};
+pub use apply::{ApplyResult, AssignedToken, ConfChangeResult, Effect, Reply};
 pub use backend::CancelCheck;
 pub use bolt::{DbSnapshot, ReclaimCursor, YieldHook};
 pub use change::{Change, Event, EventVisitor, History, Prev, StoredValue};

@@ -18,7 +18,7 @@ use store::watch::Burst;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// The credentials and tracing context that the transport extracted from a call.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct Caller {
     /// Metadata `token`, else `authorization`, without a leading `Bearer `. It is shared because it
     /// can be megabytes long and accompanies every message of a stream.
@@ -46,6 +46,8 @@ pub struct Caller {
     /// Whether the call has a `grpc-timeout`.
     pub has_deadline: bool,
 }
+
+api::debug_without_secrets!(Caller { common_name, method, connection });
 
 impl Caller {
     /// Returns the caller for the later requests of this call, which `principal` authorizes.

@@ -10,12 +10,19 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// One PEM block.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 pub struct Block {
     /// The text after `BEGIN`, such as `CERTIFICATE`.
     pub label: String,
     /// The decoded contents.
     pub der: Vec<u8>,
+}
+
+impl std::fmt::Debug for Block {
+    /// Omits the contents, which may be a private key.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Block").field("label", &self.label).finish_non_exhaustive()
+    }
 }
 
 /// Returns the well-formed blocks in `text`, in order.

@@ -110,9 +110,18 @@ pub struct Flag {
 macro_rules! settings {
     ($( $section:ident { $( $field:ident: $kind:ident, $name:literal, $default:literal, $key:literal, $help:literal; )* } )*) => {
         /// The server configuration. An empty string means that a setting is unset.
-        #[derive(Clone, Debug, PartialEq, Eq)]
+        #[derive(Clone, PartialEq, Eq)]
         #[allow(rustdoc::broken_intra_doc_links, reason = "the field docs are plain help text")]
         pub struct Config { $($( #[doc = $help] pub $field: field_type!($kind), )*)* }
+
+        impl std::fmt::Debug for Config {
+            /// Redacts the passwords and tokens, as the log does.
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                let settings = [$($( ($name, &self.$field as &dyn std::fmt::Debug), )*)*];
+                let redact = |(name, value)| (name, cli::redact_flag_value(name, &format!("{value:?}")));
+                f.debug_map().entries(settings.map(redact)).finish()
+            }
+        }
 
         impl Config {
             fn blank() -> Config {

@@ -113,7 +113,7 @@ impl Value {
 
 /// A parsed command line: the value of every flag, which flags were set, and the positional
 /// arguments.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct Parsed {
     values: BTreeMap<&'static str, Value>,
     changed: Vec<&'static str>,
@@ -121,6 +121,13 @@ pub struct Parsed {
     pub args: Vec<Vec<u8>>,
     /// Number of positional arguments before `--`, if it was present.
     pub before_dash: Option<usize>,
+}
+
+impl std::fmt::Debug for Parsed {
+    /// Omits the values and arguments, because some are passwords.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Parsed").field("changed", &self.changed).finish_non_exhaustive()
+    }
 }
 
 impl Parsed {

@@ -107,10 +107,17 @@ pub struct Flag {
 }
 
 /// Parsed flag values and positional arguments.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct ParsedFlags {
     values: BTreeMap<&'static str, String>,
     pub args: Vec<OsString>,
+}
+
+impl std::fmt::Debug for ParsedFlags {
+    /// Omits the values and arguments, because some are passwords.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ParsedFlags").finish_non_exhaustive()
+    }
 }
 
 /// Why parsing stopped the program from running.

@@ -33,7 +33,7 @@ impl Scheme {
 }
 
 /// A client or peer URL of a member. Sorts by its text, as in etcd.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberUrl {
     /// The URL as Go prints it. Members compare this text, and member IDs are hashes of it.
     text: String,
@@ -45,6 +45,18 @@ pub struct MemberUrl {
     /// The percent-decoded path. Always empty for http and https.
     pub path: String,
     authority: String,
+}
+
+impl std::fmt::Debug for MemberUrl {
+    /// Omits the user name and password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MemberUrl")
+            .field("scheme", &self.scheme)
+            .field("host", &self.host)
+            .field("port", &self.port)
+            .field("path", &self.path)
+            .finish_non_exhaustive()
+    }
 }
 
 impl MemberUrl {

@@ -8,7 +8,7 @@ use std::fmt::{self, Write as _};
 use std::net::Ipv6Addr;
 
 /// A parsed URL (Go's `url.URL`). [`Display`](fmt::Display) prints it as Go's `URL.String` does.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Url {
     /// The scheme in lower case. Empty for a relative reference.
     pub scheme: String,
@@ -22,6 +22,17 @@ pub struct Url {
     /// The percent-decoded path.
     pub path: String,
     text: String,
+}
+
+impl std::fmt::Debug for Url {
+    /// Omits the user name and password.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Url")
+            .field("scheme", &self.scheme)
+            .field("host", &self.host)
+            .field("path", &self.path)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The part of a URL that is being percent-decoded or percent-encoded. Each part allows different

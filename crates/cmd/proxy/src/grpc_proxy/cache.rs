@@ -32,10 +32,11 @@ const WRITE_BYTES_MAX: usize = 4 << 10;
 const RANGES_MAX: usize = 8;
 
 /// An LRU cache of range responses.
-#[derive(Debug)]
 pub struct Cache {
     state: Mutex<State>,
 }
+
+api::debug_without_secrets!(Cache {});
 
 #[derive(Debug, Default)]
 struct State {

@@ -18,7 +18,7 @@ use tonic::body::Body;
 pub const REQUEST_MAX: usize = 4 << 20;
 
 /// The metadata of a client RPC that is forwarded to the cluster.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct CallContext {
     pub token: Option<String>,
     pub leader_required: bool,
@@ -31,6 +31,8 @@ pub struct CallContext {
     /// Reserves memory for the call's response, if it is unary.
     admission: Option<Arc<dyn Admission>>,
 }
+
+api::debug_without_secrets!(CallContext { leader_required, deadline });
 
 impl CallContext {
     /// Extracts the context from the request headers.

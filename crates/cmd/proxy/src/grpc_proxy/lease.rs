@@ -40,11 +40,13 @@ pub struct LeaseProxy {
 }
 
 /// The request metadata that must match for clients to share an upstream stream.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub struct StreamOptions {
     pub token: Option<String>,
     pub leader_required: bool,
 }
+
+api::debug_without_secrets!(StreamOptions { leader_required });
 
 /// An upstream keepalive stream shared by several clients.
 #[derive(Debug)]

@@ -146,13 +146,15 @@ impl MemberStatus {
 /// The peer port may be open to anyone. The peer therefore sends its database only if the process
 /// at the requester's registered peer URL has published the hash of `secret`. A process at that
 /// URL would get the database from a Go etcd leader too.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseRequest {
     pub requester: Identity,
     pub lineage: Lineage,
     /// Random bytes that the requester has chosen.
     pub secret: [u8; 16],
 }
+
+api::debug_without_secrets!(DatabaseRequest { requester, lineage });
 
 impl DatabaseRequest {
     /// Returns the body of the request.

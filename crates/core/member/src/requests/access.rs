@@ -26,13 +26,15 @@ pub enum Principal {
 }
 
 /// A client with credentials.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Client {
     /// The authenticated user, or the reason the credentials are invalid.
     pub user: Result<User, Error>,
     /// The client's auth token, sent along when a request is forwarded to another member.
     pub token: Option<Arc<str>>,
 }
+
+api::debug_without_secrets!(Client { user });
 
 /// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]

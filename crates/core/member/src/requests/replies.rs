@@ -182,7 +182,7 @@ impl<T> Member<T> {
                 Effect::AlarmsChanged => {}
                 // Nothing to do for auth tokens, because `on_applied` already emitted their changes
                 // before publishing the state.
-                Effect::TokenAssigned { .. }
+                Effect::TokenAssigned(_)
                 | Effect::UserTokensInvalidated { .. }
                 | Effect::AllTokensInvalidated => {}
                 Effect::ClusterVersionChanged { from, to } => {

@@ -12,7 +12,7 @@ use crate::access::{Client, Principal, User};
 use api::LogIndex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use store::{Applied, Effect};
+use store::{Applied, AssignedToken, Effect};
 
 /// Minimum interval between scans for expired tokens (etcd `simpleTokenTTLResolution`).
 const SWEEP_MS: u64 = 1000;
@@ -20,7 +20,7 @@ const SWEEP_MS: u64 = 1000;
 /// A change to the set of valid simple tokens. Changes must be applied in raft log order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenChange {
-    Assigned { user: String, token: String, auth_revision: u64 },
+    Assigned(AssignedToken),
     UserInvalidated { user: String },
     AllInvalidated,
 }
@@ -29,11 +29,7 @@ impl TokenChange {
     /// Returns the token change that an effect of an applied entry describes, if any.
     pub(crate) fn of(effect: &Effect) -> Option<TokenChange> {
         match effect {
-            Effect::TokenAssigned { user, token, auth_revision } => Some(TokenChange::Assigned {
-                user: user.clone(),
-                token: token.clone(),
-                auth_revision: *auth_revision,
-            }),
+            Effect::TokenAssigned(assigned) => Some(TokenChange::Assigned(assigned.clone())),
             Effect::UserTokensInvalidated { user } => {
                 Some(TokenChange::UserInvalidated { user: user.clone() })
             }
@@ -65,12 +61,13 @@ impl TokenStatus {
 }
 
 /// The set of valid simple auth tokens.
-#[derive(Debug)]
 pub struct Tokens {
     ttl_ms: u64,
     next_sweep_ms: u64,
     known: BTreeMap<String, Token>,
 }
+
+api::debug_without_secrets!(Tokens { ttl_ms, next_sweep_ms });
 
 #[derive(Debug)]
 struct Token {
@@ -88,7 +85,7 @@ impl Tokens {
     /// Applies a token change from the raft log.
     pub fn apply(&mut self, change: TokenChange, now_ms: u64) {
         match change {
-            TokenChange::Assigned { user, token, auth_revision } => {
+            TokenChange::Assigned(AssignedToken { user, token, auth_revision }) => {
                 self.sweep(now_ms);
 
                 let deadline_ms = now_ms.saturating_add(self.ttl_ms);
@@ -160,7 +157,11 @@ mod tests {
     use super::*;
 
     fn assigned(user: &str, token: &str) -> TokenChange {
-        TokenChange::Assigned { user: user.into(), token: token.into(), auth_revision: 7 }
+        TokenChange::Assigned(AssignedToken {
+            user: user.into(),
+            token: token.into(),
+            auth_revision: 7,
+        })
     }
 
     fn user(name: &str) -> Option<User> {

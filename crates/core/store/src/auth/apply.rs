@@ -126,11 +126,11 @@ impl Store {
         // Like Go etcd, suffix the token with the consistent index before this entry.
         let token = format!("{}.{}", r.simple_token, index.saturating_sub(1));
         let auth_revision = self.state.auth.revision;
-        effects.push(Effect::TokenAssigned {
+        effects.push(Effect::TokenAssigned(crate::AssignedToken {
             user: r.name.clone(),
             token: token.clone(),
             auth_revision,
-        });
+        }));
 
         let response = pb::AuthenticateResponse { header: self.response_header(), token };
         Ok(Reply::Authenticate { response, auth_revision })

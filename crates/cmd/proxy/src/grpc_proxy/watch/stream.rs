@@ -404,11 +404,13 @@ impl Outbox {
 }
 
 /// The auth token and leader requirement of a client's watch stream.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct WatchOptions {
     pub token: Option<String>,
     pub leader_required: bool,
 }
+
+api::debug_without_secrets!(WatchOptions { leader_required });
 
 /// Spawns a task that handles a watch stream's requests, and returns the response stream.
 pub fn serve(
