@@ -52,7 +52,7 @@ pub use limiter::{Evicted, HandshakeLimiter};
 pub use material::read_cert_summary;
 pub use self_signed::{SelfSignedCert, self_signed_cert};
 pub use server::{Rejected, Server, ServerStream, peer_cert_names};
-pub use settings::{Settings, Version};
+pub use settings::{Pem, Settings, Version};
 pub use sni::MaskedStream;
 pub use store::{CertStore, Expiry};
 pub use tokio_rustls::rustls::pki_types::ServerName;

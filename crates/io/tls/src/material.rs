@@ -40,6 +40,33 @@ impl Part {
     }
 }
 
+/// Where PEM data comes from. It is displayed as its path or name.
+#[derive(Clone, Copy)]
+enum Input<'a> {
+    File(&'a str),
+    Memory { name: &'static str, text: &'a [u8] },
+}
+
+impl<'a> Input<'a> {
+    fn new(path: &'a str, text: &'a [u8], name: &'static str) -> Input<'a> {
+        if text.is_empty() { Input::File(path) } else { Input::Memory { name, text } }
+    }
+
+    fn read(self) -> Result<Vec<u8>, String> {
+        match self {
+            Input::File(path) => read_file(path),
+            Input::Memory { text, .. } => Ok(text.to_vec()),
+        }
+    }
+}
+
+impl std::fmt::Display for Input<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Input::File(name) | Input::Memory { name, .. }) = *self;
+        f.write_str(name)
+    }
+}
+
 /// The loaded files of one [`Settings`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Material {
@@ -81,17 +108,22 @@ impl Material {
     /// # Errors
     /// See [`Material::read`]. Nothing has changed then.
     pub fn load(&mut self, part: Part, settings: &Settings) -> Result<(), String> {
-        let Settings { cert, key, client_cert, client_key, trusted_ca, crl, .. } = settings;
+        let Settings { cert, key, client_cert, client_key, trusted_ca, crl, pem, .. } = settings;
 
         match part {
-            Part::ServerKeyPair => self.server_cert = self.load_key_pair(part, cert, key)?,
-            Part::ClientKeyPair => {
-                self.client_cert = self.load_key_pair(part, client_cert, client_key)?;
+            Part::ServerKeyPair => {
+                let cert = Input::new(cert, &pem.cert, "pem.cert");
+                let key = Input::new(key, &pem.key, "pem.key");
+                self.server_cert = self.load_key_pair(part, cert, key)?;
             }
-            Part::TrustedCa if !trusted_ca.is_empty() => {
-                let text = read_file(trusted_ca)?;
-                let roots = Roots::parse(&text).map_err(|e| format!("{trusted_ca}: {e}"))?;
-                self.record_expiry(part, trusted_ca, roots.pool.certificates());
+            Part::ClientKeyPair => {
+                let cert = Input::File(client_cert);
+                self.client_cert = self.load_key_pair(part, cert, Input::File(client_key))?;
+            }
+            Part::TrustedCa if !trusted_ca.is_empty() || !pem.trusted_ca.is_empty() => {
+                let input = Input::new(trusted_ca, &pem.trusted_ca, "pem.trusted_ca");
+                let roots = Roots::parse(&input.read()?).map_err(|e| format!("{input}: {e}"))?;
+                self.record_expiry(part, input, roots.pool.certificates());
                 self.roots = Some(Arc::new(roots));
             }
             Part::Crl if !crl.is_empty() => {
@@ -114,16 +146,16 @@ impl Material {
     fn load_key_pair(
         &mut self,
         part: Part,
-        cert: &str,
-        key: &str,
+        cert: Input,
+        key: Input,
     ) -> Result<Option<Arc<CertifiedKey>>, String> {
-        if cert.is_empty() {
+        if matches!(cert, Input::File("")) {
             return Ok(None);
         }
 
         let (leaf, chain) = read_chain(cert)?;
 
-        let text = read_file(key)?;
+        let text = key.read()?;
         let block = find_private_key(&text, key)?;
         let signer = keys::signing_key(&block.der)
             .map_err(|e| format!("tls: failed to parse private key ({key}): {e}"))?;
@@ -148,11 +180,11 @@ impl Material {
     fn record_expiry<'a>(
         &mut self,
         part: Part,
-        file: &str,
+        file: Input,
         certificates: impl Iterator<Item = &'a Certificate>,
     ) {
         if let Some(earliest) = certificates.min_by_key(|certificate| certificate.not_after) {
-            self.expiries.insert(part, (file.to_owned(), earliest.summary().not_after));
+            self.expiries.insert(part, (file.to_string(), earliest.summary().not_after));
         }
     }
 }
@@ -202,7 +234,7 @@ impl Roots {
 }
 
 /// Returns the first private key in `text`, the PEM contents of `file`, or Go's error message.
-fn find_private_key(text: &[u8], file: &str) -> Result<pem::Block, String> {
+fn find_private_key(text: &[u8], file: Input) -> Result<pem::Block, String> {
     let is_key = |label: &str| label == "PRIVATE KEY" || label.ends_with(" PRIVATE KEY");
     if let Some(block) = pem::blocks(text).find(|block| is_key(&block.label)) {
         return Ok(block);
@@ -221,8 +253,8 @@ fn find_private_key(text: &[u8], file: &str) -> Result<pem::Block, String> {
 }
 
 /// Returns the first certificate in a file, parsed, and all of its certificates in DER.
-fn read_chain(file: &str) -> Result<(Certificate, Vec<CertificateDer<'static>>), String> {
-    let text = read_file(file)?;
+fn read_chain(file: Input) -> Result<(Certificate, Vec<CertificateDer<'static>>), String> {
+    let text = file.read()?;
     let certificates = pem::blocks(&text).filter(|block| block.label == "CERTIFICATE");
     let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.der.into()).collect();
 
@@ -246,6 +278,6 @@ fn read_chain(file: &str) -> Result<(Certificate, Vec<CertificateDer<'static>>),
 /// # Errors
 /// The file is unreadable or does not start with a valid certificate.
 pub fn read_cert_summary(file: &str) -> Result<CertSummary, String> {
-    let (leaf, _) = read_chain(file)?;
+    let (leaf, _) = read_chain(Input::File(file))?;
     Ok(leaf.summary())
 }

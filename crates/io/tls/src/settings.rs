@@ -39,17 +39,36 @@ pub struct Settings {
     pub server_name: Option<String>,
     /// Whether to skip verification of server certificates.
     pub skip_verify: bool,
+    /// Certificates and a key that are in memory instead of in files.
+    pub pem: Pem,
+}
+
+/// PEM contents in place of the files of [`Settings`]. An empty field means unset.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Pem {
+    /// The certificate, followed by any intermediate CAs.
+    pub cert: Vec<u8>,
+    /// The certificate's private key.
+    pub key: Vec<u8>,
+    /// The trusted CAs.
+    pub trusted_ca: Vec<u8>,
+}
+
+impl std::fmt::Debug for Pem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Pem").finish_non_exhaustive()
+    }
 }
 
 impl Settings {
     /// Returns whether neither a certificate nor a key is configured.
     pub fn is_empty(&self) -> bool {
-        self.cert.is_empty() && self.key.is_empty()
+        self.cert.is_empty() && self.key.is_empty() && self.pem.cert.is_empty()
     }
 
     /// Returns whether clients must present a certificate.
     pub fn requires_client_cert(&self) -> bool {
-        self.client_cert_auth || !self.trusted_ca.is_empty()
+        self.client_cert_auth || !self.trusted_ca.is_empty() || !self.pem.trusted_ca.is_empty()
     }
 
     /// Checks that the settings are consistent.
@@ -58,6 +77,18 @@ impl Settings {
     /// Returns Go etcd's message if a certificate and key are not given together, or if both allow
     /// lists are set.
     pub(crate) fn check(&self) -> Result<(), String> {
+        if self.pem.cert.is_empty() != self.pem.key.is_empty() {
+            return Err("pem.cert and pem.key must both be present".into());
+        }
+        for (name, file, text) in [
+            ("cert", &self.cert, &self.pem.cert),
+            ("trusted_ca", &self.trusted_ca, &self.pem.trusted_ca),
+        ] {
+            if !file.is_empty() && !text.is_empty() {
+                return Err(format!("{name} and pem.{name} are both set; use only one"));
+            }
+        }
+
         if self.cert.is_empty() != self.key.is_empty() {
             let Settings { key, cert, .. } = self;
             return Err(format!(
