@@ -5,8 +5,10 @@ use crate::config::{self, Config, Invocation, LoadError, Url};
 use crate::runtime::{self, ExitReason, Host, Lifecycle, Phase};
 use client::Client;
 use member::Fatal;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -31,9 +33,6 @@ pub enum Error {
     DataDir(String),
     /// The data is corrupt or incomplete, or differs from that of the other members.
     Corrupt(String),
-    /// The data is corrupt, but `autopilot` is enabled. Start the member again to repair it from
-    /// its peers.
-    NeedsRepair(String),
     /// The member was removed from its cluster. Its data directory cannot be used again.
     Removed,
     /// Any other failure, such as an address that cannot be assigned or a thread that panicked.
@@ -75,9 +74,6 @@ impl fmt::Display for Error {
             | Error::DataDir(reason)
             | Error::Corrupt(reason)
             | Error::Failed(reason) => write!(f, "etcd member failed: {reason}"),
-            Error::NeedsRepair(reason) => {
-                write!(f, "start the etcd member again to repair it: {reason}")
-            }
             Error::Removed => f.write_str("the etcd member was removed from its cluster"),
         }
     }
@@ -88,7 +84,8 @@ impl std::error::Error for Error {}
 /// The configuration of a [`Server`].
 ///
 /// The defaults are those of the `etcd` program, except that the member advertises the URLs that it
-/// listens on. `ETCD_*` variables are not read.
+/// listens on. For `0.0.0.0` or `[::]`, it advertises the address of the default route, as `etcd`
+/// does, or `localhost` if there is none. `ETCD_*` variables are not read.
 #[derive(Clone)]
 #[must_use]
 pub struct Builder {
@@ -164,6 +161,9 @@ impl Builder {
     /// # Errors
     /// Returns [`Error::Config`] if the configuration is invalid, and [`Error::AddressInUse`] if a
     /// port is in use. [`Server::ready`] reports the errors of the data directory.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the member, as dropping a [`Server`] does.
     pub async fn start(self) -> Result<Server, Error> {
         let temp_dir = if self.data_dir.is_none() {
             let dir = TempDir::with_prefix("oxetcd-")
@@ -176,13 +176,13 @@ impl Builder {
         let config = load(self.flags, &data_dir.unwrap_or_default())?;
 
         let (sender, state) = watch::channel(State::default());
-        let lifecycle = Lifecycle::default();
-        let thread_lifecycle = lifecycle.clone();
+        let control = Arc::<Control>::default();
+        let thread_control = control.clone();
         let span = tracing::info_span!("etcd", name = config.name);
         let thread = runtime::thread("etcd".into())
-            .spawn(move || span.in_scope(|| supervise(config, &thread_lifecycle, sender)))
+            .spawn(move || span.in_scope(|| supervise(config, &thread_control, sender)))
             .map_err(|e| Error::Failed(format!("cannot start a thread: {e}")))?;
-        let handle = Handle { lifecycle, state, thread: Some(thread), _temp_dir: temp_dir };
+        let handle = Handle { control, state, thread: Some(thread), _temp_dir: temp_dir };
 
         // The member reports its configuration, with the actual ports, once they are bound.
         let config = handle.wait_for(|state| state.config.clone()).await?;
@@ -232,11 +232,24 @@ fn add_default_flags(flags: &mut BTreeMap<String, String>, data_dir: &Path) -> R
         ("listen-client-urls", "advertise-client-urls"),
         ("listen-peer-urls", "initial-advertise-peer-urls"),
     ] {
-        if let Some(urls) = flags.get(listen).cloned() {
-            flags.entry(advertise.into()).or_insert(urls);
+        // An invalid URL is reported when all flags are parsed.
+        if let Some(Ok(urls)) = flags.get(listen).map(|urls| Url::parse_list(urls)) {
+            let reachable: Vec<String> = urls.iter().map(reachable_url).collect();
+            flags.entry(advertise.into()).or_insert(reachable.join(","));
         }
     }
     Ok(())
+}
+
+/// Returns the URL under which other machines reach a listener.
+fn reachable_url(listener: &Url) -> String {
+    let is_wildcard = listener.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+    if !is_wildcard {
+        return listener.to_string();
+    }
+
+    let host = config::default_host().map_or("localhost".to_owned(), |ip| ip.to_string());
+    listener.with_host(&host).to_string()
 }
 
 /// Parses `flags` as a command line, with an empty environment.
@@ -341,24 +354,66 @@ fn set_ports(urls: &mut [Url], ports: &[u16]) {
     }
 }
 
-/// Runs the member, and reports its exit once all of its resources are released.
-fn supervise(config: Config, lifecycle: &Lifecycle, state: watch::Sender<State>) {
-    let host = Arc::new(Reporter(state.clone()));
-    let exit = match runtime::run(config, member::Verify::default(), lifecycle, host) {
-        Ok(ExitReason::Requested) => Ok(()),
-        Ok(ExitReason::Removed) => Err(Error::Removed),
-        Ok(ExitReason::NeedsRepair(e)) => Err(Error::NeedsRepair(e.to_string())),
-        Err(Fatal::Config(reason)) => Err(Error::Config(reason)),
-        Ok(ExitReason::Failed(e)) | Err(e) => Err(Error::from_fatal(&e)),
+/// Stops a member, whichever of its runs is the current one.
+#[derive(Default)]
+struct Control(Mutex<Run>);
+
+#[derive(Default)]
+struct Run {
+    lifecycle: Lifecycle,
+    /// The phase that the program has requested.
+    requested: Phase,
+}
+
+impl Control {
+    fn request(&self, phase: Phase) {
+        let mut run = self.0.lock();
+        run.requested = phase;
+        run.lifecycle.advance(phase);
+    }
+
+    /// Returns the lifecycle of a new run, or `None` if the member must stop.
+    fn next_run(&self) -> Option<Lifecycle> {
+        let mut run = self.0.lock();
+        run.lifecycle = Lifecycle::default();
+        (run.requested == Phase::Running).then(|| run.lifecycle.clone())
+    }
+}
+
+/// Runs the member, and reports its exit once all of its resources are released. A repair or a
+/// recovery needs a restart, for which the `etcd` program would replace its process.
+fn supervise(mut config: Config, control: &Control, state: watch::Sender<State>) {
+    let exit = loop {
+        let Some(lifecycle) = control.next_run() else { break Ok(()) };
+        let host = Arc::new(Reporter(state.clone()));
+        let exit = runtime::run(config.clone(), member::Verify::default(), &lifecycle, host);
+
+        let is_restarting = matches!(exit, Ok(ExitReason::NeedsRepair(_)));
+        state.send_modify(|state| state.is_ready &= !is_restarting);
+        lifecycle.wait_for_threads();
+
+        match exit {
+            Ok(ExitReason::NeedsRepair(reason)) => {
+                tracing::warn!(%reason, "restarting to repair the database");
+            }
+            Ok(ExitReason::Requested) => break Ok(()),
+            Ok(ExitReason::Removed) => break Err(Error::Removed),
+            Err(Fatal::Config(reason)) => break Err(Error::Config(reason)),
+            Ok(ExitReason::Failed(e)) | Err(e) => break Err(Error::from_fatal(&e)),
+        }
+
+        // Keep the ports that were chosen for port 0, because clients and peers know them.
+        if let Some(bound) = &state.borrow().config {
+            config = Config::clone(bound);
+        }
     };
 
-    lifecycle.wait_for_threads();
     state.send_modify(|state| state.exit = Some(exit));
 }
 
 /// Owns a member's threads from the moment they start, so that a canceled start stops them.
 struct Handle {
-    lifecycle: Lifecycle,
+    control: Arc<Control>,
     state: watch::Receiver<State>,
     thread: Option<JoinHandle<()>>,
     _temp_dir: Option<TempDir>,
@@ -385,7 +440,7 @@ impl Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         // Do not wait for open requests, because their clients may run on the calling thread.
-        self.lifecycle.advance(Phase::Closing);
+        self.control.request(Phase::Closing);
 
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -394,6 +449,9 @@ impl Drop for Handle {
 }
 
 /// An etcd member that runs in this process.
+///
+/// To repair itself with `autopilot`, or after `etcdctl cluster recover`, the member restarts within
+/// the process and on the same ports. It is not [ready](Server::ready) meanwhile.
 ///
 /// Dropping it closes its client connections, and blocks until its files are flushed and closed.
 /// [`Server::shutdown`] instead waits asynchronously for requests in flight, and reports errors.
@@ -418,6 +476,9 @@ impl Server {
     ///
     /// # Errors
     /// The temporary directory or the loopback interface is unusable.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the member, as dropping a [`Server`] does.
     pub async fn temporary() -> Result<Server, Error> {
         let server = Builder::temporary().start().await?;
         server.ready().await?;
@@ -430,6 +491,9 @@ impl Server {
     ///
     /// # Errors
     /// The member has stopped, for example with [`Error::DataDirInUse`] or [`Error::Corrupt`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn ready(&self) -> Result<(), Error> {
         let joins_as_voter = !self.config.join.is_empty() && !self.config.replica;
         let is_ready = |state: &State| {
@@ -464,6 +528,9 @@ impl Server {
 
     /// Waits until the member stops by itself, and returns the reason. Its ports and its data
     /// directory are then free.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
     pub async fn stopped(&self) -> Error {
         let Err(e) = self.handle.wait_for(|_| None::<std::convert::Infallible>).await;
         e
@@ -475,8 +542,11 @@ impl Server {
     ///
     /// # Errors
     /// The final flush failed, or the member had already stopped by itself.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the server, which then stops without waiting for requests.
     pub async fn shutdown(self) -> Result<(), Error> {
-        self.handle.lifecycle.stop();
+        self.handle.control.request(Phase::Draining);
         self.handle.wait_for(|state| state.exit.is_some().then_some(())).await
     }
 }

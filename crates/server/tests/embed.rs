@@ -2,7 +2,7 @@
 //! it was.
 #![cfg(target_os = "linux")]
 
-use client::pb::oxetcdpb::{ActivityRequest, SizeRequest};
+use client::pb::oxetcdpb::{ActivityRequest, RecoverRequest, SizeRequest};
 use client::{Client, Config, ServerError};
 use oxetcd_server::{Builder, Error, Server};
 use std::collections::BTreeSet;
@@ -334,5 +334,53 @@ fn usage_service_counts_traffic_and_requires_root() {
                 return Ok(());
             }
         }
+    });
+}
+
+#[test]
+fn member_that_listens_on_all_interfaces_advertises_a_reachable_address() {
+    run(async {
+        let everywhere = "http://0.0.0.0:0";
+        let server =
+            ready(Builder::temporary().client_url(everywhere).peer_url(everywhere)).await?;
+
+        let client = Client::connect(Config::new([server.client_url()])).await?;
+        let member = client.member_list().await?.members.remove(0);
+        for url in member.client_ur_ls.iter().chain(&member.peer_ur_ls) {
+            assert!(!url.contains("0.0.0.0") && !url.ends_with(":0"), "{url}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn recovery_restarts_the_member_within_the_process() {
+    run(async {
+        let survivor = Server::temporary().await?;
+        let lost = ready(Builder::temporary().name("lost").join(survivor.peer_url())).await?;
+        let client = survivor.client();
+        let old = client.put("k", "v").await?.header.unwrap_or_default();
+        drop(lost);
+
+        // The member refuses to recover until it has noticed the loss of its quorum.
+        let order = RecoverRequest {
+            cluster_id: old.cluster_id,
+            member_id: old.member_id,
+            ..Default::default()
+        };
+        while !client.send(order.clone()).await.is_ok_and(|state| state.obstacle.is_empty()) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+
+        let is_writable = async { while client.put("after", "").await.is_err() {} };
+        tokio::select! {
+            error = survivor.stopped() => panic!("{error}"),
+            () = is_writable => {}
+        }
+        assert_eq!(client.get("k").await?.count, 1);
+        assert_eq!(client.member_list().await?.members.len(), 1);
+
+        survivor.ready().await?;
+        Ok(survivor.shutdown().await?)
     });
 }

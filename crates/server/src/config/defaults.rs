@@ -168,7 +168,7 @@ fn rehost(advertised: &Url, host: &str, listen_url: &Url) -> Url {
 
 /// Returns the local IP address of the default route. It is found by connecting a UDP socket, which
 /// selects a route without sending packets.
-fn default_host() -> Option<IpAddr> {
+pub(crate) fn default_host() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     // This address is reserved for documentation. It is used only for the route lookup.
     socket.connect("192.0.2.1:9").ok()?;

@@ -31,6 +31,7 @@ mod yaml_lines;
 
 pub use self::tls::tls_version;
 pub use cli::{Invocation, LoadError, LoadedConfig, flag_to_env, load};
+pub(crate) use defaults::default_host;
 pub use gocompat::urls_map::{
     UrlsMap, check_duplicate_urls, format_urls_map, parse_urls_map, verify_join_existing,
 };
