@@ -6,7 +6,7 @@
 //! Without a candidate, it prints `leader CANDIDATE` for each new leader until it is terminated.
 
 use oxetcd_client::{Client, Config, Election, Session};
-use std::time::Duration;
+use tokio_stream::StreamExt as _;
 
 /// Session TTL in seconds. An unresponsive leader is replaced after this time.
 const TTL: i64 = 30;
@@ -15,57 +15,34 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 
 async fn campaign(client: &Client, name: &str, candidate: &str) -> Outcome {
     let session = Session::new(client, TTL).await?;
-    let election = Election::new(&session, name);
-    let lead = async {
-        // Wait until all earlier candidates are gone. A failed campaign is not retried. Any key
-        // that it created is deleted when the session expires.
-        election.campaign(candidate.to_owned().into()).await?;
-        println!("elected {candidate}");
-        let _ =
-            tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
-        // Resign so that the next candidate takes over immediately instead of waiting for the lease
-        // to expire.
-        election.resign().await?;
-        Outcome::Ok(())
-    };
+    let leader = Election::new(&session, name).campaign(candidate).await?;
+    println!("elected {candidate}");
+
+    let enter = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new()));
     tokio::select! {
-        result = lead => result?,
-        // Once the session has expired, another candidate may already be the leader, so stop all
-        // leader-only work.
-        () = session.until_expired() => {
+        _ = enter => {}
+        // Another candidate may already be the leader, so stop all leader-only work.
+        () = leader.lost() => {
             println!("lost");
             std::process::exit(1);
         }
     }
-    // If closing the session fails, the lease expires on its own.
-    drop(session.close().await);
+
+    // Resign, so that the next candidate need not wait for the lease to expire.
+    leader.resign().await?;
+    let _ = session.close().await;
     println!("resigned");
     Ok(())
 }
 
 async fn observe(client: &Client, name: &str) -> Outcome {
-    // Require a raft leader, so that a partitioned member returns an error instead of silently
-    // missing updates.
-    let client = client.with_leader_required();
-    let mut last = None;
-    loop {
-        // Observe the current leader and later changes. A very short-lived leader may be skipped.
-        let observing = Election::observe(&client, name, |response| {
-            let leader = response.kvs.into_iter().next();
-            // Skip duplicates, because the current leader is reported again after a reconnect.
-            let proposal = leader.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
-            if let Some(kv) = leader.filter(|_| proposal != last) {
-                println!("leader {}", String::from_utf8_lossy(&kv.value));
-                last = proposal;
-            }
-            true
-        });
-        // Observing has no side effects, so it is safe to retry after any error.
-        if let Err(e) = observing.await {
-            eprintln!("{e}; observing again");
-            tokio::time::sleep(Duration::from_secs(1)).await;
+    let mut observations = Election::observe(client, name);
+    while let Some(observation) = observations.try_next().await? {
+        if let Some(leader) = observation.leader {
+            println!("leader {}", leader.value_text());
         }
     }
+    Ok(())
 }
 
 #[tokio::main(flavor = "current_thread")]

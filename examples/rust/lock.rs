@@ -40,16 +40,6 @@ fn write(store: &Path, token: i64, text: &str) -> Result<(), Box<dyn std::error:
     Ok(file.sync_all()?)
 }
 
-/// Returns the fencing token, which is the create revision of the lock key, or `None` if the lock
-/// has been lost.
-///
-/// The lock is granted in create revision order, so the token always increases. Clients in any
-/// language can read the same value.
-async fn token(client: &Client, mutex: &Mutex<'_>) -> Result<Option<i64>, oxetcd_client::Error> {
-    let response = client.get(mutex.key()).await?;
-    Ok(response.kvs.first().map(|kv| kv.create_revision))
-}
-
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -58,39 +48,24 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let client = Client::connect(Config::new(endpoints.split(','))).await?;
     let session = Session::new(&client, TTL).await?;
-    let mutex = Mutex::new(&session, name);
-    let work = async {
-        // If `lock` fails, the lock key may or may not have been created, but it is deleted when
-        // the session expires. To retry, start over with a new session, because resending a write
-        // whose outcome is unknown is not safe.
-        mutex.lock().await?;
-        let token = token(&client, &mutex).await?.ok_or("the lease expired")?;
-        println!("locked {name}, token {token}");
-        let _ =
-            tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
-        // Rely on the fencing token instead of checking that the etcd lock is still held. This
-        // process could stall and lose the lock between such a check and the write.
-        if let Err(error) = write(Path::new(store), token, text) {
-            println!("refused: {error}");
-            std::process::exit(1);
-        }
-        println!("wrote {text}");
-        Ok::<(), Box<dyn std::error::Error>>(())
-    };
-    // Keep the session's lease alive while the lock is in use. If it expires, the work may
-    // continue, because `write` rejects a stale fencing token.
-    let keep_alive = async {
-        session.until_expired().await;
-        std::future::pending::<()>().await
-    };
-    tokio::select! {
-        result = work => result?,
-        () = keep_alive => {}
+
+    // The lock is granted in the order of its keys' create revisions, so the token always
+    // increases. Clients in any language can read the same value.
+    let guard = Mutex::new(&session, name).lock().await?;
+    let token = guard.revision();
+    println!("locked {name}, token {token}");
+    tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await??;
+
+    // Rely on the fencing token instead of checking that the etcd lock is still held. This process
+    // could stall and lose the lock between such a check and the write.
+    if let Err(error) = write(Path::new(store), token, text) {
+        println!("refused: {error}");
+        std::process::exit(1);
     }
-    // Ignore errors from unlocking and from closing the session, because the lock is released
-    // anyway when the lease expires.
-    drop(mutex.unlock().await);
-    drop(session.close().await);
+    println!("wrote {text}");
+
+    // Closing the session releases the lock. If that fails, the lease expires on its own.
+    let _ = session.close().await;
     println!("unlocked");
     Ok(())
 }

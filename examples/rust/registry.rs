@@ -27,11 +27,11 @@ async fn register(
     service.add(name, &Endpoint::new(address), session.lease()).await?;
     println!("registered {name} {address}");
     tokio::select! {
-        () = session.until_expired() => Ok(false),
+        () = session.expired() => Ok(false),
         _ = enter => {
             // Revoking the lease deletes the key for good, because a delayed put with a revoked
             // lease is rejected. If revoking fails, the lease expires on its own.
-            drop(session.close().await);
+            let _ = session.close().await;
             Ok(true)
         }
     }
@@ -53,7 +53,7 @@ async fn stay_registered(client: &Client, service: &Naming, name: &str, address:
 }
 
 /// Prints changes to the service's instances. The watch recovers from disconnects and compactions
-/// by itself, so an error means that the server rejected it.
+/// by itself, so an error means that the server rejected it or that no member could be read.
 async fn watch(service: &Naming) {
     let mut updates = service.watch();
     loop {
@@ -86,13 +86,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         _ => return Err("usage: registry ENDPOINTS SERVICE [NAME ADDRESS]".into()),
     };
     let client = Client::connect(Config::new(endpoints.split(','))).await?;
+    let service = Naming::new(&client, service)?;
     match instance {
-        Some((name, address)) => {
-            stay_registered(&client, &Naming::new(&client, service)?, name, address).await
-        }
-        // Require a leader, so that a partitioned member fails the watch instead of silently
-        // missing updates.
-        None => watch(&Naming::new(&client.with_leader_required(), service)?).await,
+        Some((name, address)) => stay_registered(&client, &service, name, address).await,
+        None => watch(&service).await,
     }
     Ok(())
 }

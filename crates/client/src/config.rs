@@ -2,11 +2,16 @@
 
 use crate::call::Attempt;
 use crate::cause::Failures;
+use crate::dial::KEEPALIVE_MIN;
+use crate::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Default maximum request size: 2 MiB, as in clientv3.
 pub const SEND_BYTES_MAX: usize = 2 << 20;
+/// Default time limit of a request. It exceeds the server's default of 7 s, so that the server's
+/// more specific error arrives first.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[cfg(feature = "tls")]
 pub(crate) type TlsClient = tls::Client;
@@ -23,6 +28,18 @@ pub struct Config {
     /// or `unixs:path`. The scheme of the first endpoint decides for all of them whether TLS is
     /// used.
     pub endpoints: Vec<String>,
+    /// Whether to accept malformed endpoints, which then fail to connect, as in clientv3.
+    pub allow_invalid_endpoints: bool,
+    /// Interval at which the client replaces its endpoints with the members' client URLs, as
+    /// [`Client::sync`](crate::Client::sync) does. Off by default, because members may advertise
+    /// addresses that the client cannot reach.
+    pub sync_interval: Option<Duration>,
+    /// Time limit of a request that has no other, including its retries. The default is 10 s.
+    ///
+    /// It does not apply to requests whose duration depends on the size of the database, such as
+    /// defragmentation, hashing, snapshots and physical compaction, nor to the wait for a lock, an
+    /// election or a watch event.
+    pub request_timeout: Option<Duration>,
     /// TLS files and options. If `None`, TLS is used only when the scheme requires it, with the
     /// operating system's CAs.
     #[cfg(feature = "tls")]
@@ -31,13 +48,14 @@ pub struct Config {
     /// an attempt has timed out, later ones get at least 20 s, as in grpc-go. Zero means no limit
     /// on the login and 20 s per connection attempt.
     pub dial_timeout: Duration,
-    /// Interval between pings on an idle connection, raised to at least 10 s as in grpc-go. `None`
-    /// or zero disables pings.
+    /// Interval between pings on a silent connection. The default and minimum is 10 s, because by
+    /// default servers disconnect a client that pings every 5 s or less. `None` or zero disables
+    /// pings.
     pub keepalive_time: Option<Duration>,
     /// Time to wait for a ping response before the connection is considered broken. Zero means 20
     /// s, as in grpc-go.
     pub keepalive_timeout: Duration,
-    /// Whether to send keepalive pings even when no call is active.
+    /// Whether to send keepalive pings even when no call is active. Go etcd rejects those.
     pub keepalive_idle: bool,
     /// How long a call waits for a connection before it fails with `Unavailable`. If `None`, it
     /// waits until its deadline.
@@ -60,10 +78,13 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             endpoints: vec!["127.0.0.1:2379".into()],
+            allow_invalid_endpoints: false,
+            sync_interval: None,
+            request_timeout: Some(REQUEST_TIMEOUT),
             #[cfg(feature = "tls")]
             tls: None,
             dial_timeout: Duration::from_secs(2),
-            keepalive_time: None,
+            keepalive_time: Some(KEEPALIVE_MIN),
             keepalive_timeout: Duration::from_secs(6),
             keepalive_idle: false,
             connect_wait: None,
@@ -79,7 +100,18 @@ impl Default for Config {
 
 impl std::fmt::Debug for Config {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Config").field("endpoints", &self.endpoints).finish_non_exhaustive()
+        let endpoints: Vec<_> = self.endpoints.iter().map(|url| without_userinfo(url)).collect();
+        f.debug_struct("Config").field("endpoints", &endpoints).finish_non_exhaustive()
+    }
+}
+
+/// Returns `endpoint` without the user name and password that a URL can have.
+fn without_userinfo(endpoint: &str) -> String {
+    match (endpoint.split_once("://"), endpoint.rsplit_once('@')) {
+        _ if endpoint.starts_with("unix") => endpoint.to_owned(),
+        (Some((scheme, _)), Some((_, host))) => format!("{scheme}://{host}"),
+        (None, Some((_, host))) => host.to_owned(),
+        (_, None) => endpoint.to_owned(),
     }
 }
 
@@ -186,6 +218,67 @@ impl Config {
         Config { endpoints: endpoints.into_iter().map(Into::into).collect(), ..Config::default() }
     }
 
+    /// Returns the defaults of Go's clientv3, for programs that must behave like Go's.
+    #[doc(hidden)]
+    pub fn like_clientv3() -> Config {
+        Config {
+            allow_invalid_endpoints: true,
+            request_timeout: None,
+            keepalive_time: None,
+            ..Config::default()
+        }
+    }
+
+    /// Fails for the first of `endpoints` that a client with this configuration could never reach.
+    pub(crate) fn check<'a>(
+        &self,
+        endpoints: impl IntoIterator<Item = &'a String>,
+    ) -> Result<(), Error> {
+        if self.allow_invalid_endpoints {
+            return Ok(());
+        }
+
+        for endpoint in endpoints {
+            if let Some(reason) = self.find_fault(endpoint) {
+                return Err(Error::InvalidEndpoint {
+                    endpoint: without_userinfo(endpoint),
+                    reason,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn find_fault(&self, endpoint: &str) -> Option<&'static str> {
+        let first = self.endpoints.first();
+        let has_tls = first.is_some_and(|first| self.protection(first) == Protection::Tls);
+        let mode = TlsMode::of(endpoint);
+        if mode != TlsMode::Either && (mode == TlsMode::Tls) != has_tls {
+            return Some("either all endpoints use TLS or none does, and the first one decides");
+        }
+
+        let address = match Address::parse(endpoint) {
+            Address::Unix(path) => return path.is_empty().then_some("the socket has no path"),
+            Address::Tcp(address) => address,
+        };
+        if endpoint.contains(',') {
+            return Some("pass each endpoint as its own string");
+        }
+        if address.contains("://") {
+            return Some("the scheme must be http, https, unix or unixs");
+        }
+
+        let Some((host, port)) = gocompat::split_host_port(&address) else {
+            return Some("use the form HOST:PORT, with an IPv6 address in brackets");
+        };
+        if !port.parse::<u16>().is_ok_and(|port| port > 0) {
+            return Some("the port must be a number from 1 to 65535");
+        }
+
+        let is_host_char = |c: char| c.is_alphanumeric() || ".-_:%".contains(c);
+        (!host.chars().all(is_host_char)).then_some("the host has an invalid character")
+    }
+
     /// Returns whether `endpoint` is not among the configured endpoints, and has a weaker transport
     /// than one of them. TLS is stronger than a Unix socket, which is stronger than plain TCP.
     ///
@@ -272,6 +365,35 @@ mod tests {
             let config = super::Config::new(configured.split(','));
             assert_eq!(config.is_downgrade(endpoint), is_downgrade, "{configured} to {endpoint}");
         }
+    }
+
+    #[test]
+    fn malformed_endpoints_are_rejected() {
+        let is_valid = |endpoints: &[&str]| {
+            let config = super::Config::new(endpoints.iter().copied());
+            config.check(&config.endpoints).is_ok()
+        };
+
+        for endpoint in ["a:1", ":1", "http://a:1/", "https://[fe80::1%25eth0]:1", "unix:a"] {
+            assert!(is_valid(&[endpoint]), "{endpoint}");
+        }
+        for endpoint in [
+            "",
+            "a",
+            "http://a",
+            "a:x",
+            "a:65536",
+            "::1:1",
+            " a:1",
+            "a:1,b:1",
+            "htp://a:1",
+            "unix:",
+        ] {
+            assert!(!is_valid(&[endpoint]), "{endpoint}");
+        }
+
+        assert!(is_valid(&["https://a:1", "https://b:1", "c:1"]));
+        assert!(!is_valid(&["http://a:1", "https://b:1"]));
     }
 
     #[test]

@@ -8,24 +8,27 @@
 
 use crate::cause::Cause;
 use crate::config::{Address, Config, TlsClient};
+use crate::health::Health;
 use hyper_util::rt::TokioIo;
 use oxetcd_net::BoxedIo;
+use parking_lot::Mutex;
 use rustix::net::sockopt;
 use std::future::{Ready, ready};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 /// Minimum keepalive ping interval, as in grpc-go. Servers disconnect clients that ping too often.
-const KEEPALIVE_MIN: Duration = Duration::from_secs(10);
+pub const KEEPALIVE_MIN: Duration = Duration::from_secs(10);
 /// Time to wait for a ping response if `Config::keepalive_timeout` is zero (grpc-go's
 /// `defaultClientKeepaliveTimeout`).
 const KEEPALIVE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
@@ -52,17 +55,24 @@ const NO_PREFACE: &str = "error reading server preface: ";
 
 type Io = TokioIo<MonitoredStream>;
 
-/// Stream wrapper that reports the result of the first read, and marks the connection as lost when
-/// dropped.
+/// What a [`MonitoredStream`] has observed.
+#[derive(Debug, Default)]
+struct Activity {
+    is_lost: AtomicBool,
+    received_bytes: AtomicU64,
+}
+
+/// Stream wrapper that reports the result of the first read, counts the bytes read, and marks the
+/// connection as lost when dropped.
 struct MonitoredStream {
     inner: BoxedIo,
     first_read: Option<oneshot::Sender<Result<Option<Cause>, String>>>,
-    lost: Arc<AtomicBool>,
+    activity: Arc<Activity>,
 }
 
 impl Drop for MonitoredStream {
     fn drop(&mut self) {
-        self.lost.store(true, Ordering::Relaxed);
+        self.activity.is_lost.store(true, Ordering::Relaxed);
     }
 }
 
@@ -82,10 +92,12 @@ impl AsyncRead for MonitoredStream {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let outcome = Pin::new(&mut self.inner).poll_read(cx, buffer);
+        let received = buffer.filled().len() - before;
+        self.activity.received_bytes.fetch_add(received as u64, Ordering::Relaxed);
 
         let preface = match &outcome {
             Poll::Pending => return outcome,
-            Poll::Ready(Ok(())) if buffer.filled().len() == before => Err("EOF".to_owned()),
+            Poll::Ready(Ok(())) if received == 0 => Err("EOF".to_owned()),
             Poll::Ready(Ok(())) => Ok(Cause::from_first_bytes(&buffer.filled()[before..])),
             #[cfg(feature = "tls")]
             Poll::Ready(Err(e)) => Err(tls::format_error(e)),
@@ -127,17 +139,26 @@ pub struct Connection {
     pub channel: Channel,
     pub peer: String,
     pub local: String,
-    lost: Arc<AtomicBool>,
+    /// Time that it took to connect, which is a few round trips.
+    pub dial_time: Duration,
+    pub health: watch::Sender<Health>,
+    /// When the member last passed a probe in time.
+    pub passed_at: Mutex<Option<Instant>>,
+    activity: Arc<Activity>,
 }
 
 impl Connection {
     /// Marks the connection as broken, so that the pool stops using it.
     pub fn mark_lost(&self) {
-        self.lost.store(true, Ordering::Relaxed);
+        self.activity.is_lost.store(true, Ordering::Relaxed);
     }
 
     pub fn is_lost(&self) -> bool {
-        self.lost.load(Ordering::Relaxed)
+        self.activity.is_lost.load(Ordering::Relaxed)
+    }
+
+    pub fn received_bytes(&self) -> u64 {
+        self.activity.received_bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -163,7 +184,8 @@ pub async fn dial(
     timeout: Duration,
 ) -> Result<Connection, DialError> {
     let address = &Address::parse(name);
-    let deadline = tokio::time::Instant::now() + timeout;
+    let started = Instant::now();
+    let deadline = crate::client::deadline_after(timeout);
 
     // As in grpc-go, if the first configured endpoint bypasses `HTTPS_PROXY`, for example because
     // `NO_PROXY` lists it, all endpoints bypass the proxy.
@@ -184,11 +206,11 @@ pub async fn dial(
 
     // Start HTTP/2 on the stream.
     let (first_read, preface) = oneshot::channel();
-    let lost = Arc::new(AtomicBool::new(false));
+    let activity = Arc::<Activity>::default();
     let io = TokioIo::new(MonitoredStream {
         inner: stream,
         first_read: Some(first_read),
-        lost: lost.clone(),
+        activity: activity.clone(),
     });
     let other = |text: String| DialError { cause: Cause::Other(text.clone()), text };
     let connected =
@@ -210,7 +232,16 @@ pub async fn dial(
         return Err(error);
     }
 
-    Ok(Connection { endpoint: name.to_owned(), channel, peer, local, lost })
+    Ok(Connection {
+        endpoint: name.to_owned(),
+        channel,
+        peer,
+        local,
+        dial_time: started.elapsed(),
+        health: watch::Sender::new(Health::Trusted),
+        passed_at: Mutex::default(),
+        activity,
+    })
 }
 
 /// Returns the error for a connection's first read, unless it yielded an HTTP/2 preface.

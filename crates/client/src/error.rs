@@ -2,8 +2,14 @@
 
 use tonic::{Code, Status};
 
-/// Why a call failed.
+/// Start of grpc-go's message for a call that got no connection.
+pub(crate) const NO_CONNECTION: &str = "last connection error";
+/// Start of grpc-go's message for a request above the client's size limit.
+pub(crate) const REQUEST_TOO_LARGE: &str = "trying to send message larger than max";
+
+/// Why a call failed. Check [`Error::may_have_applied`] before you repeat a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Error {
     /// The server returned an error, or the connection broke during the call.
     Rpc {
@@ -13,14 +19,25 @@ pub enum Error {
         message: String,
     },
     /// The client's deadline expired.
-    DeadlineExceeded,
+    DeadlineExceeded {
+        /// `false` if it is certain that no server has accepted the request, for example because
+        /// none was reachable.
+        was_sent: bool,
+    },
     /// The configuration has no endpoints.
     NoEndpoints,
+    /// An endpoint is malformed.
+    InvalidEndpoint {
+        /// The endpoint, without any user name and password.
+        endpoint: String,
+        /// What is wrong with it.
+        reason: &'static str,
+    },
     /// The TLS configuration is invalid.
     Tls(String),
-    /// The session's lease has expired or was revoked.
+    /// The session has ended, or its key in the queue of a lock was deleted.
     SessionExpired,
-    /// `proclaim` was called by a candidate that is not the election's leader.
+    /// The key of an election's leader or candidate was deleted.
     NotLeader,
     /// The election has no leader.
     NoLeader,
@@ -32,6 +49,60 @@ pub enum Error {
 }
 
 impl Error {
+    /// The error for a deadline that expired while a request may have been in progress.
+    #[doc(hidden)]
+    pub const TIMED_OUT: Error = Error::DeadlineExceeded { was_sent: true };
+
+    /// Returns whether a write that failed with this error may have been applied, or may still be.
+    /// The client never sends such a write again. To do so yourself, make it a transaction with a
+    /// comparison that fails the second time.
+    ///
+    /// `false` is a guarantee, so the result is `true` in case of doubt.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let error = client.put("a", "1").lease(7).await.unwrap_err();
+    /// assert!(!error.may_have_applied());
+    /// # Ok(()) });
+    /// ```
+    pub fn may_have_applied(&self) -> bool {
+        let Error::Rpc { code, message } = self else { return *self == Error::TIMED_OUT };
+
+        // `ResourceExhausted` is missing, because a response can be too large, and because Go etcd
+        // applies the write that exceeds its quota.
+        let is_rejected = matches!(
+            code,
+            Code::InvalidArgument
+                | Code::NotFound
+                | Code::AlreadyExists
+                | Code::PermissionDenied
+                | Code::FailedPrecondition
+                | Code::OutOfRange
+                | Code::Unimplemented
+                | Code::Unauthenticated
+        );
+        let is_unsent = self.is(&api::Error::NoLeader)
+            || message.starts_with(NO_CONNECTION)
+            || message.starts_with(REQUEST_TOO_LARGE);
+        !is_rejected && !is_unsent
+    }
+
+    /// Returns whether the client's deadline expired.
+    ///
+    /// ```
+    /// assert!(oxetcd_client::Error::DeadlineExceeded { was_sent: false }.is_timeout());
+    /// ```
+    pub fn is_timeout(&self) -> bool {
+        matches!(self, Error::DeadlineExceeded { .. })
+    }
+
+    /// Returns whether the same request may succeed once the cluster has recovered. `Unknown`
+    /// counts, because servers return `too many requests` and `not a primary lessor` with it.
+    pub(crate) fn is_transient(&self) -> bool {
+        use Code::{Cancelled, DeadlineExceeded, Internal, Unavailable, Unknown};
+        matches!(self.code(), Some(Unavailable | DeadlineExceeded | Unknown | Internal | Cancelled))
+    }
+
     /// Converts a standard etcd error to the form in which a server would return it.
     ///
     /// ```
@@ -59,7 +130,7 @@ impl Error {
     pub fn code(&self) -> Option<Code> {
         match self {
             Error::Rpc { code, .. } => Some(*code),
-            Error::DeadlineExceeded => Some(Code::DeadlineExceeded),
+            Error::DeadlineExceeded { .. } => Some(Code::DeadlineExceeded),
             _ => None,
         }
     }
@@ -132,7 +203,9 @@ impl From<Error> for Status {
     fn from(error: Error) -> Status {
         match error {
             Error::Rpc { code, message } => Status::new(code, message),
-            Error::DeadlineExceeded => Status::deadline_exceeded("context deadline exceeded"),
+            Error::DeadlineExceeded { .. } => {
+                Status::deadline_exceeded("context deadline exceeded")
+            }
             error => Status::unknown(error.to_string()),
         }
     }
@@ -153,8 +226,11 @@ impl std::fmt::Display for Error {
                 f.write_str(message)
             }
             Error::Rpc { code, message } => f.write_str(&rpc_text(*code, message)),
-            Error::DeadlineExceeded => f.write_str("context deadline exceeded"),
+            Error::DeadlineExceeded { .. } => f.write_str("context deadline exceeded"),
             Error::NoEndpoints => f.write_str("etcdclient: no available endpoints"),
+            Error::InvalidEndpoint { endpoint, reason } => {
+                write!(f, "invalid endpoint {endpoint:?}: {reason}")
+            }
             Error::Tls(reason) => f.write_str(reason),
             Error::SessionExpired => f.write_str("mutex: session is expired"),
             Error::NotLeader => f.write_str("election: not leader"),

@@ -30,8 +30,11 @@ pub(crate) fn select_prefix(key: &mut Bytes, end: &mut Bytes) {
 /// `Q` is the protobuf message. `C` is `()` for an [`Op`], which is sent as part of a transaction.
 ///
 /// # Errors
-/// Awaiting fails if the server returns an error or the timeout expires. A write that fails with
-/// [`Code::Unavailable`](crate::Code) or a timeout may have been applied.
+/// Awaiting fails if the server returns an error or the timeout expires. Check
+/// [`Error::may_have_applied`] before you repeat a write.
+///
+/// # Cancel safety
+/// If the future is dropped, a write may or may not be applied, and a watch is canceled.
 #[derive(Clone, Debug)]
 #[must_use = "a request is sent only when it is awaited"]
 pub struct Request<Q, C = Client> {
@@ -62,14 +65,14 @@ impl<Q, C> Request<Q, C> {
 }
 
 impl<Q> Request<Q> {
-    /// Limits the time of this request, including retries. For a watch, it limits only the
-    /// creation.
+    /// Limits the time of this request, including retries, in place of
+    /// [`Config::request_timeout`](crate::Config). For a watch, it limits only the creation.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {
     /// let nowhere = client.with_endpoint("127.0.0.1:1");
     /// let result = nowhere.get("a").timeout(std::time::Duration::from_millis(10)).await;
-    /// assert_eq!(result, Err(oxetcd_client::Error::DeadlineExceeded));
+    /// assert_eq!(result, Err(oxetcd_client::Error::DeadlineExceeded { was_sent: false }));
     /// # Ok(()) });
     /// ```
     pub fn timeout(self, timeout: Duration) -> Self {
@@ -93,9 +96,9 @@ impl IntoFuture for Request<pb::WatchCreateRequest> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let mut watch = self.client.watch_with(self.message);
-            let client = self.client.limited_to(self.timeout);
+            let client = self.client.limited_to(self.timeout).for_one_request();
 
-            match client.until_deadline(watch.next()).await? {
+            match client.until_deadline(watch.message()).await? {
                 Some(created) if !created.canceled => Ok(watch),
                 refused => Err(crate::watch::cancellation(refused.unwrap_or_default())),
             }

@@ -1,36 +1,55 @@
-//! Lease keep-alive. Sends a renewal every third of the TTL on one stream, and reopens the stream
-//! if it breaks or stalls.
+//! Lease renewal. A task renews the lease every third of its TTL.
 //!
 //! The holder tracks expiry locally, because a client that cannot reach the cluster gets no
 //! notification. A lease does not expire for one TTL after its last acknowledged renewal was sent,
 //! because the server starts counting later than that.
+//!
+//! Each renewal is a call with its own short stream. It therefore finds a healthy member like any
+//! read, and leases take up none of the streams that a server allows per connection.
 
-use crate::call::{Client, Method, Stream};
+use crate::call::{Call, Method, Pending, Route};
+use crate::client::{Client, deadline_after};
+use crate::codec::{AnyRequest, decode};
 use crate::error::Error;
-use crate::pool::within;
 use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::sync::{mpsc, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
+use tonic::Status;
 
 const METHOD: Method = Method { path: "/etcdserverpb.Lease/LeaseKeepAlive", repeatable: true };
-/// Delay before reopening a broken stream (clientv3's `retryConnWait`).
-const RECONNECT_WAIT: Duration = Duration::from_millis(500);
-/// Time allowed for the first keep-alive response, on top of the dial timeout, while the TTL is
-/// unknown (clientv3's `firstKeepAliveTimeout`).
-const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before a failed renewal is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Time that the server gets to close a renewal's stream.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns whether a lease renewal that failed with `e` may succeed on a new stream, possibly to
-/// another member. gRPC code `Unknown` counts, because the server returns `not a primary lessor`
-/// with that code.
-fn is_transient(client: &Client, e: &Error) -> bool {
-    client.can_avoid_learner(e)
-        || matches!(
-            e.code(),
-            Some(Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
-        )
+/// A lease's latest grant or renewal.
+#[derive(Clone, Debug)]
+struct Renewal {
+    response: pb::LeaseKeepAliveResponse,
+    ttl: Duration,
+    /// Earliest time at which the lease can expire.
+    valid_until: Instant,
+    /// The error that has ended the renewals, if any.
+    error: Option<Error>,
+}
+
+impl Renewal {
+    fn new(response: pb::LeaseKeepAliveResponse, sent_at: Instant) -> Renewal {
+        let ttl = Duration::from_secs(response.ttl.try_into().unwrap_or(0));
+        let valid_until = deadline_after(ttl.saturating_sub(sent_at.elapsed()));
+        Renewal { response, ttl, valid_until, error: None }
+    }
+
+    /// Returns the time until the next renewal is due.
+    fn due_in(&self) -> Duration {
+        let remaining = self.valid_until.saturating_duration_since(Instant::now());
+        remaining.saturating_sub(self.ttl / 3 * 2)
+    }
 }
 
 impl Client {
@@ -45,208 +64,223 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the lease may or may not be renewed.
     pub async fn keep_alive_once(&self, lease: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
-        self.until_deadline(self.renew_with_retries(lease)).await
-    }
+        let client = self.for_one_request();
+        let start = |route: &Route| client.start_renewal(route, lease);
 
-    async fn renew_with_retries(&self, lease: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
-        loop {
-            let request = pb::LeaseKeepAliveRequest { id: lease };
-            let outcome = async {
-                let mut stream =
-                    self.server_stream::<_, pb::LeaseKeepAliveResponse>(METHOD, request).await?;
-                stream.next().await
-            };
-
-            match outcome.await {
-                Ok(Some(response)) => return Ok(response),
-                Ok(None) => {}
-                Err(e) if !is_transient(self, &e) => return Err(e),
-                Err(_) => {}
+        let attempts = async {
+            loop {
+                match client.call(&mut Call::for_stream(METHOD), &start).await {
+                    Ok(response) => return Ok(decode(response)?),
+                    Err(e) if e.is_transient() && !e.is_timeout() => sleep(RETRY_DELAY).await,
+                    Err(e) => return Err(e),
+                }
             }
-
-            tokio::time::sleep(RECONNECT_WAIT).await;
-        }
+        };
+        client.until_deadline(attempts).await
     }
 
-    /// Returns a handle that renews the lease for as long as the caller keeps calling
-    /// `KeepAlive::next`.
+    fn start_renewal(&self, route: &Route, lease: i64) -> Pending<Bytes> {
+        let (sender, requests) = mpsc::channel::<AnyRequest>(1);
+        // Queuing the request cannot fail, because the channel is empty.
+        let _ = sender.try_send(Arc::new(pb::LeaseKeepAliveRequest { id: lease }));
+        let opened = self.start_stream(route, METHOD, Box::pin(ReceiverStream::new(requests)));
+
+        Box::pin(async move {
+            let mut responses = opened.await?.into_inner();
+            let response = responses.message().await?;
+
+            // Close the stream only now, because Go's gRPC proxy would drop the response. Do not
+            // reset it, because Go etcd would count that as a failed request.
+            drop(sender);
+            tokio::spawn(async move { timeout(CLOSE_TIMEOUT, responses.message()).await });
+
+            response.ok_or_else(|| Status::unavailable("the keepalive stream has ended"))
+        })
+    }
+
+    async fn renew(&self, lease: i64) -> Result<Renewal, Error> {
+        let sent_at = Instant::now();
+        Ok(Renewal::new(self.keep_alive_once(lease).await?, sent_at))
+    }
+
+    /// Renews a lease now, and then in the background until the returned handle is dropped.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {
     /// let lease = client.lease_grant(60).await?.id;
-    /// let mut renewals = client.keep_alive(lease);
-    /// tokio::spawn(async move { while let Ok(Some(_)) = renewals.next().await {} });
-    /// # Ok(()) });
-    /// ```
-    pub fn keep_alive(&self, lease: i64) -> KeepAlive {
-        let timeout = self.dial_timeout() + FIRST_RESPONSE_TIMEOUT;
-        let logins = self.token_source.logins();
-        KeepAlive {
-            client: self.clone(),
-            lease,
-            stream: None,
-            next_renewal: None,
-            timeout,
-            valid_until: None,
-            logins,
-        }
-    }
-
-    /// Like `keep_alive`, for a lease known to be valid until `valid_until`, which is one TTL after
-    /// the grant request was sent.
-    ///
-    /// ```
-    /// # oxetcd_server::doctest(async |client| {
-    /// let valid_until = tokio::time::Instant::now() + std::time::Duration::from_secs(60);
-    /// let lease = client.lease_grant(60).await?.id;
-    /// assert!(client.keep_alive_from(lease, valid_until).next().await?.is_some());
-    /// # Ok(()) });
-    /// ```
-    pub fn keep_alive_from(&self, lease: i64, valid_until: Instant) -> KeepAlive {
-        let timeout = valid_until.saturating_duration_since(Instant::now()) / 3;
-        KeepAlive { timeout, valid_until: Some(valid_until), ..self.keep_alive(lease) }
-    }
-}
-
-/// Renews one lease periodically while it is polled.
-#[derive(Debug)]
-pub struct KeepAlive {
-    client: Client,
-    lease: i64,
-    stream: Option<(mpsc::Sender<pb::LeaseKeepAliveRequest>, Stream<pb::LeaseKeepAliveResponse>)>,
-    /// When the next renewal is due.
-    next_renewal: Option<Instant>,
-    /// Time to wait for a response before trying a new stream, possibly to another member.
-    timeout: Duration,
-    /// Earliest time at which the lease can expire.
-    valid_until: Option<Instant>,
-    /// Number of logins that the client had made when the stream was opened. If the stream's auth
-    /// token is rejected, a higher count shows that another task has already replaced the token.
-    logins: u64,
-}
-
-impl KeepAlive {
-    /// Waits until the next renewal is due, renews the lease and returns the response. Returns
-    /// `None` if the lease is gone, or may have expired because no member responded within its TTL.
-    ///
-    /// ```
-    /// # oxetcd_server::doctest(async |client| {
-    /// let lease = client.lease_grant(60).await?.id;
-    /// client.lease_revoke(lease).await?;
-    /// assert_eq!(client.keep_alive(lease).next().await?, None);
+    /// let renewals = client.keep_alive(lease).await?;
+    /// client.put("workers/1", "").lease(renewals.lease()).await?;
     /// # Ok(()) });
     /// ```
     ///
     /// # Errors
-    /// The first renewal fails on any non-transient server error. Later renewals fail only if the
-    /// password is rejected or the client's deadline expires.
-    pub async fn next(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
-        if let Some(due) = self.next_renewal {
-            tokio::time::sleep_until(due).await;
-        }
-
-        loop {
-            let sent = Instant::now();
-            if self.valid_until.is_some_and(|until| until <= sent) {
-                return Ok(None);
-            }
-
-            let deadline = self.clamp_to_expiry(sent + self.timeout);
-            let Some(outcome) = within(Some(deadline), self.renew()).await else {
-                // The attempt timed out, so retry without further delay.
-                continue;
-            };
-
-            match outcome {
-                // The lease is gone.
-                Ok(Some(response)) if response.ttl <= 0 => return Ok(None),
-                Ok(Some(response)) => {
-                    let ttl = Duration::from_secs(response.ttl.unsigned_abs());
-                    self.timeout = ttl / 3;
-                    self.next_renewal = Some(Instant::now() + ttl / 3);
-                    self.valid_until = Some(sent + ttl);
-                    return Ok(Some(response));
-                }
-                Err(e) if self.should_give_up(&e) => return Err(e),
-                // The member is unreachable or the stream ended. Retry after a delay.
-                Ok(None) | Err(_) => {}
-            }
-
-            let retry_at = self.clamp_to_expiry(Instant::now() + RECONNECT_WAIT);
-            tokio::time::sleep_until(retry_at).await;
-        }
-    }
-
-    /// Returns whether a renewal that failed with `e` must not be retried.
+    /// Fails with [`ServerError::LeaseNotFound`](crate::ServerError) if the lease does not exist,
+    /// and otherwise like [`Client::keep_alive_once`].
     ///
-    /// A non-transient error ends the renewals only if the lease's expiry is unknown or no member
-    /// could succeed. Otherwise they are retried while the lease is valid, as in clientv3, because
-    /// the failing member may be a learner and another may renew the lease.
-    fn should_give_up(&self, e: &Error) -> bool {
-        !is_transient(&self.client, e) && (self.valid_until.is_none() || self.is_final(e))
+    /// # Cancel safety
+    /// If this method is dropped, the lease is renewed at most twice.
+    pub async fn keep_alive(&self, lease: i64) -> Result<KeepAlive, Error> {
+        let renewal = self.renew(lease).await?;
+        self.keep_alive_after(renewal).await
     }
 
-    /// Returns whether a retry on any member would fail in the same way.
-    fn is_final(&self, e: &Error) -> bool {
-        self.client.is_past_deadline() || e.is(&api::Error::AuthFailed)
+    /// Grants a lease of `ttl` seconds, and keeps it alive.
+    pub(crate) async fn grant_and_keep_alive(&self, ttl: i64) -> Result<KeepAlive, Error> {
+        // A repeated grant at worst leaves an unused lease, which expires.
+        let sent_at = Instant::now();
+        let granted = self.send_repeatable(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+
+        let pb::LeaseGrantResponse { header, id, ttl, .. } = granted;
+        let response = pb::LeaseKeepAliveResponse { header, id, ttl };
+        self.keep_alive_after(Renewal::new(response, sent_at)).await
     }
 
-    fn clamp_to_expiry(&self, at: Instant) -> Instant {
-        self.valid_until.map_or(at, |until| until.min(at))
+    async fn keep_alive_after(&self, mut renewal: Renewal) -> Result<KeepAlive, Error> {
+        // The request may have spent most of the TTL on waiting for a connection.
+        if renewal.response.ttl > 0 && renewal.due_in().is_zero() {
+            renewal = self.renew(renewal.response.id).await?;
+        }
+        if renewal.response.ttl <= 0 {
+            return Err(Error::from_server_error(&api::Error::LeaseNotFound));
+        }
+
+        let (latest, mut renewals) = watch::channel(renewal);
+        renewals.mark_changed();
+        let task = tokio::spawn(renew_until_expired(self.without_deadline(), latest));
+        Ok(KeepAlive { expiry: Expiry(renewals), task: task.abort_handle() })
+    }
+}
+
+async fn renew_until_expired(client: Client, latest: watch::Sender<Renewal>) {
+    loop {
+        let last = latest.borrow().clone();
+        sleep(last.due_in()).await;
+
+        match timeout_at(last.valid_until, renew_with_retries(&client, &last)).await {
+            Ok(Ok(renewal)) if renewal.response.ttl > 0 => {
+                latest.send_modify(|last| *last = renewal)
+            }
+            // The lease is gone.
+            Ok(Ok(_)) => return end(&latest, |last| last.valid_until = Instant::now()),
+            Ok(Err(error)) => return end(&latest, |last| last.error = Some(error)),
+            Err(_) => return,
+        }
+    }
+}
+
+/// Records why the renewals end, without announcing a new one.
+fn end(latest: &watch::Sender<Renewal>, record: impl FnOnce(&mut Renewal)) {
+    latest.send_if_modified(|last| {
+        record(last);
+        false
+    });
+}
+
+/// Repeats a renewal after every error but a wrong password, because another member may succeed.
+async fn renew_with_retries(client: &Client, last: &Renewal) -> Result<Renewal, Error> {
+    loop {
+        match client.with_timeout(last.ttl / 3).renew(last.response.id).await {
+            Err(e) if e.is_timeout() => {}
+            Err(e) if !e.is(&api::Error::AuthFailed) => sleep(RETRY_DELAY).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Observes the renewals of a lease without keeping it alive.
+#[derive(Clone, Debug)]
+pub(crate) struct Expiry(watch::Receiver<Renewal>);
+
+impl Expiry {
+    pub fn valid_until(&self) -> Instant {
+        self.0.borrow().valid_until
     }
 
-    /// Returns the earliest time at which the lease can expire, or `None` if its TTL is not known
-    /// yet.
+    /// Completes when the lease is no longer renewed.
+    pub async fn renewals_ended(&self) {
+        let mut renewals = self.0.clone();
+        while renewals.changed().await.is_ok() {}
+    }
+
+    /// Completes when the lease is no longer renewed, and its last TTL has passed.
+    pub async fn ttl_passed(&self) {
+        self.renewals_ended().await;
+        sleep_until(self.valid_until()).await;
+    }
+}
+
+/// Keeps a lease alive in the background. Dropping it lets the lease expire.
+#[derive(Debug)]
+#[must_use = "the lease is renewed only while this exists"]
+pub struct KeepAlive {
+    pub(crate) expiry: Expiry,
+    task: AbortHandle,
+}
+
+impl Drop for KeepAlive {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl KeepAlive {
+    /// Returns the ID of the lease.
+    pub fn lease(&self) -> i64 {
+        self.expiry.0.borrow().response.id
+    }
+
+    /// Returns the header of the latest grant or renewal.
+    pub(crate) fn header(&self) -> pb::ResponseHeader {
+        self.expiry.0.borrow().response.header.unwrap_or_default()
+    }
+
+    /// Returns the earliest time at which the lease can expire, unless it is revoked.
+    pub fn valid_until(&self) -> Instant {
+        self.expiry.valid_until()
+    }
+
+    /// Returns the latest renewal that has not been returned yet, or waits for the next. Returns
+    /// `None` once the lease has [expired](Self::expired). Renewals do not depend on this method.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {
     /// let lease = client.lease_grant(60).await?.id;
-    /// let mut renewals = client.keep_alive(lease);
-    /// renewals.next().await?;
-    /// assert!(renewals.valid_until().is_some());
+    /// let mut renewals = client.keep_alive(lease).await?;
+    /// assert_eq!(renewals.next().await?.unwrap().ttl, 60);
     /// # Ok(()) });
     /// ```
-    pub fn valid_until(&self) -> Option<Instant> {
-        self.valid_until
-    }
+    ///
+    /// # Errors
+    /// Fails if the renewals have ended because the client's password is no longer valid.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn next(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
+        let renewals = &mut self.expiry.0;
+        let is_renewed = renewals.changed().await.is_ok();
 
-    /// Renews the lease, or refreshes the token if the server rejected it. Returns `None` if a new
-    /// stream is needed.
-    async fn renew(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
-        match self.send_renewal().await {
-            Err(e) if self.client.token_source.should_refresh(&e) => {
-                self.client.refresh_token(self.logins).await.map(|()| None)
-            }
-            outcome => outcome,
+        let latest = renewals.borrow_and_update();
+        match is_renewed {
+            true => Ok(Some(latest.response)),
+            false => latest.error.clone().map_or(Ok(None), Err),
         }
     }
 
-    async fn send_renewal(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
-        let request = pb::LeaseKeepAliveRequest { id: self.lease };
+    /// Completes when the lease is gone, or may have expired because it could not be renewed.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn expired(&self) {
+        self.expiry.renewals_ended().await;
+    }
 
-        // Take the stream and put it back only after the response, so that a late response is never
-        // attributed to the next renewal.
-        let (sender, mut stream) = match self.stream.take() {
-            Some((sender, stream)) => match sender.send(request).await {
-                Ok(()) => (sender, stream),
-                Err(_) => return Ok(None),
-            },
-            None => {
-                let (sender, receiver) = mpsc::channel(1);
-                // Queuing the first request cannot fail, because the channel is empty.
-                let _ = sender.try_send(request);
-
-                self.logins = self.client.token_source.logins();
-                let stream = self.client.stream(METHOD, ReceiverStream::new(receiver)).await?;
-                (sender, stream)
-            }
-        };
-
-        let response = stream.next().await?;
-        if response.is_some() {
-            self.stream = Some((sender, stream));
-        }
-        Ok(response)
+    /// Stops the renewals, and waits until every observer can see that.
+    pub(crate) async fn stop(&self) {
+        self.task.abort();
+        self.expired().await;
     }
 }

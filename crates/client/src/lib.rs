@@ -23,10 +23,11 @@
 //! Client (cheap to clone: connection pool, token, deadline)
 //!   ├─ Request, Txn    builders                                  kv.rs, txn.rs, admin.rs
 //!   ├─ unary calls     methods.rs ─► call.rs ─► pool.rs ─► dial.rs
+//!   ├─ probes          find members that are connected but cannot serve          health.rs
 //!   ├─ Failures        last failure cause of each endpoint                       cause.rs
-//!   ├─ Watch           watch stream that resumes after the last revision seen    watch.rs
+//!   ├─ Watch           shares a stream, and resumes after the last revision      watch/
 //!   ├─ KeepAlive       renews a lease every third of its TTL                     lease.rs
-//!   ├─ Session, Mutex, Election     clientv3's concurrency recipes               recipes.rs
+//!   ├─ Session, Mutex, Election     clientv3's concurrency recipes               recipes/
 //!   ├─ transact        software transactional memory, retried on conflict        stm.rs
 //!   ├─ Mirror          all keys under a prefix, followed by their changes        mirror.rs
 //!   ├─ save_snapshot   downloads a database snapshot to a file                   snapshot.rs
@@ -39,11 +40,13 @@
 //!   └─ relay           forwards another client's call without decoding it        relay.rs
 //! ```
 //!
-//! The invariants follow clientv3 (`client/v3/retry.go`, `retry_interceptor.go`):
-//! * A call waits for a connected endpoint until its deadline. By default it has none; see
-//!   [`Request::timeout`] and [`Config::connect_wait`].
+//! # Invariants
+//! * A call waits for a connected endpoint until its deadline; see [`Config::request_timeout`].
 //! * A read is retried on `Unavailable`. A write is retried only if no server accepted it, because
 //!   otherwise it may already have been applied.
+//! * Any future may be dropped. Work that must finish, such as a login, a reconnect or the release
+//!   of a lock, runs in a task or is kept in its handle.
+//! * `Debug` output contains no password, token or private key.
 //! * A lease holder tracks locally when its lease may have expired.
 //! * Responses are the protobuf messages in [`pb`].
 
@@ -57,12 +60,14 @@ mod admin;
 mod admission;
 mod call;
 mod cause;
+mod client;
 mod codec;
 mod config;
 mod dial;
 #[doc(hidden)]
 pub mod dns;
 mod error;
+mod health;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod http1;
@@ -79,6 +84,7 @@ mod pool;
 mod probe;
 mod recipes;
 mod relay;
+mod resumable;
 #[doc(hidden)]
 pub mod snapshot;
 mod status;
@@ -97,8 +103,9 @@ pub use api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 pub use api::pb::mvccpb::{Event, KeyValue, event::EventType};
 pub use api::recipes::prefix_end;
 pub use bytes::Bytes;
-pub use call::{Attempt, Client, Method, Stream};
+pub use call::{Attempt, Method, Stream};
 pub use cause::{Cause, Failure, Failures};
+pub use client::Client;
 #[doc(hidden)]
 pub use config::{Address, TlsMode};
 pub use config::{Config, Observer};
@@ -118,10 +125,13 @@ pub use ordering::has_writes;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub use probe::{Protocol, probe_protocol};
-pub use recipes::{Election, Mutex, Session};
+pub use recipes::{Election, LeaderGuard, Mutex, MutexGuard, Observation, Observations, Session};
 #[doc(inline)]
 pub use snapshot::{SaveError, SavedSnapshot};
 pub use stm::{Committed, Isolation, Stm};
+/// Certificates and a key in memory, for [`Tls::pem`].
+#[cfg(feature = "tls")]
+pub use tls::Pem;
 /// TLS certificates and options, for [`Config::tls`].
 #[cfg(feature = "tls")]
 pub use tls::Settings as Tls;

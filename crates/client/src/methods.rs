@@ -4,11 +4,14 @@
 //! clientv3 (`client/v3/retry.go`) also resends some writes, but a repeated lease grant, for
 //! example, leaks a lease.
 
-use crate::call::{Client, Method, Stream};
+use crate::call::{Call, Method, Stream};
+use crate::client::Client;
+use crate::codec::decode;
 use crate::error::Error;
 use crate::namespace::Namespace;
 use api::pb::etcdserverpb as pb;
 use api::wire::Message;
+use std::sync::Arc;
 
 /// The request message of a unary RPC. See [`Client::send`].
 pub trait Rpc: Message + Clone {
@@ -17,6 +20,13 @@ pub trait Rpc: Message + Clone {
 
     #[doc(hidden)]
     fn method(&self) -> Method;
+
+    /// Returns whether the request's duration depends on the size of the database, so that it has
+    /// no default timeout.
+    #[doc(hidden)]
+    fn is_long(&self) -> bool {
+        false
+    }
 
     #[doc(hidden)]
     fn add_prefix(&mut self, _: &Namespace) -> Result<(), Error> {
@@ -27,12 +37,12 @@ pub trait Rpc: Message + Clone {
     fn strip_prefix(_: &Namespace, _: &mut Self::Response) {}
 }
 
-/// Implements [`Rpc`] from a path, whether the call is repeatable, and the methods of [`Namespace`]
-/// that handle its keys.
+/// Implements [`Rpc`] from a path, whether the call is repeatable, whether it is long, and the
+/// methods of [`Namespace`] that handle its keys.
 macro_rules! rpcs {
     ($package:ident: $(
         $request:ident -> $response:ident = $path:literal, $repeatable:literal
-        $(, add $add:ident)? $(, strip $strip:ident)?;
+        $(, long $long:expr)? $(, add $add:ident)? $(, strip $strip:ident)?;
     )+) => {$(
         impl Rpc for api::pb::$package::$request {
             type Response = api::pb::$package::$response;
@@ -40,6 +50,11 @@ macro_rules! rpcs {
             fn method(&self) -> Method {
                 Method { path: concat!("/", stringify!($package), ".", $path), repeatable: $repeatable }
             }
+
+            $(fn is_long(&self) -> bool {
+                let is_long: fn(&Self) -> bool = $long;
+                is_long(self)
+            })?
 
             $(fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Error> {
                 namespace.$add(self)
@@ -60,7 +75,7 @@ rpcs! { etcdserverpb:
     TxnRequest -> TxnResponse = "KV/Txn", false, add prefix_txn, strip unprefix_txn;
     LeaseTimeToLiveRequest -> LeaseTimeToLiveResponse = "Lease/LeaseTimeToLive", true,
         strip unprefix_lease_keys;
-    CompactionRequest -> CompactionResponse = "KV/Compact", false;
+    CompactionRequest -> CompactionResponse = "KV/Compact", false, long |c| c.physical;
     LeaseGrantRequest -> LeaseGrantResponse = "Lease/LeaseGrant", false;
     LeaseRevokeRequest -> LeaseRevokeResponse = "Lease/LeaseRevoke", false;
     LeaseLeasesRequest -> LeaseLeasesResponse = "Lease/LeaseLeases", true;
@@ -70,8 +85,8 @@ rpcs! { etcdserverpb:
     MemberUpdateRequest -> MemberUpdateResponse = "Cluster/MemberUpdate", false;
     MemberPromoteRequest -> MemberPromoteResponse = "Cluster/MemberPromote", false;
     StatusRequest -> StatusResponse = "Maintenance/Status", true;
-    DefragmentRequest -> DefragmentResponse = "Maintenance/Defragment", false;
-    HashKvRequest -> HashKvResponse = "Maintenance/HashKV", true;
+    DefragmentRequest -> DefragmentResponse = "Maintenance/Defragment", false, long |_| true;
+    HashKvRequest -> HashKvResponse = "Maintenance/HashKV", true, long |_| true;
     MoveLeaderRequest -> MoveLeaderResponse = "Maintenance/MoveLeader", false;
     DowngradeRequest -> DowngradeResponse = "Maintenance/Downgrade", false;
     AuthEnableRequest -> AuthEnableResponse = "Auth/AuthEnable", false;
@@ -94,11 +109,11 @@ rpcs! { etcdserverpb:
 
 rpcs! { oxetcdpb:
     ActivityRequest -> ActivityResponse = "Usage/Activity", true;
-    SizeRequest -> SizeResponse = "Usage/Size", true;
+    SizeRequest -> SizeResponse = "Usage/Size", true, long |_| true;
     LimitsRequest -> LimitsResponse = "Usage/Limits", true;
     InspectRequest -> Inspection = "Usage/Inspect", true;
-    AssessRequest -> Assessment = "Recovery/Assess", true;
-    RecoverRequest -> Assessment = "Recovery/Recover", false;
+    AssessRequest -> Assessment = "Recovery/Assess", true, long |_| true;
+    RecoverRequest -> Assessment = "Recovery/Recover", false, long |_| true;
 }
 
 impl Rpc for pb::AlarmRequest {
@@ -125,24 +140,30 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the request may or may not be applied.
     pub async fn send<Q: Rpc>(&self, request: Q) -> Result<Q::Response, Error> {
-        self.send_as(request.method(), request).await
+        self.send_as(&mut Call::new(request.method()), request).await
     }
 
-    /// Executes an idempotent transaction, which may be resent after a failure.
-    pub(crate) async fn repeatable_txn(
+    /// Sends an idempotent request, which may be resent after a failure.
+    pub(crate) async fn send_repeatable<Q: Rpc>(&self, request: Q) -> Result<Q::Response, Error> {
+        let method = Method { repeatable: true, ..request.method() };
+        self.send_as(&mut Call::new(method), request).await
+    }
+
+    pub(crate) async fn send_as<Q: Rpc>(
         &self,
-        request: pb::TxnRequest,
-    ) -> Result<pb::TxnResponse, Error> {
-        self.send_as(Method { repeatable: true, ..request.method() }, request).await
-    }
-
-    async fn send_as<Q: Rpc>(&self, method: Method, mut request: Q) -> Result<Q::Response, Error> {
+        call: &mut Call,
+        mut request: Q,
+    ) -> Result<Q::Response, Error> {
         if let Some(namespace) = &self.namespace {
             request.add_prefix(namespace)?;
         }
 
-        let mut response = self.unary(method, request).await?;
+        let client = if request.is_long() { self.clone() } else { self.for_one_request() };
+        let mut response = decode(client.call_unary(call, Arc::new(request)).await?)?;
 
         if let Some(namespace) = &self.namespace {
             Q::strip_prefix(namespace, &mut response);
@@ -166,6 +187,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, because it only reads.
     pub async fn range_stream(
         &self,
         mut request: pb::RangeRequest,
@@ -194,6 +218,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, because it only reads.
     pub async fn snapshot(&self) -> Result<Stream<pb::SnapshotResponse>, Error> {
         let method = Method { path: "/etcdserverpb.Maintenance/Snapshot", repeatable: true };
         self.server_stream(method, pb::SnapshotRequest {}).await

@@ -1,13 +1,15 @@
 //! Key mirroring (clientv3's `mirror`). Reads all keys under a prefix at one revision, in pages,
 //! then watches from the next revision. No change is missed or duplicated.
 
-use crate::call::Client;
+use crate::client::Client;
 use crate::error::Error;
+use crate::resumable::Resumable;
 use crate::watch::Watch;
 use api::pb::etcdserverpb as pb;
 use api::recipes::prefix_end;
 use bytes::Bytes;
 use prost::Message as _;
+use std::future::poll_fn;
 
 /// Maximum number of keys per page (clientv3's `mirror.batchLimit`).
 const PAGE_KEYS_MAX: i64 = 1000;
@@ -26,14 +28,13 @@ const PAGE_BYTES: i64 = 4 << 20;
 ///     page.kvs.iter().for_each(|kv| to(&kv.key, Some(&kv.value)));
 /// }
 /// let mut changes = mirror.changes();
-/// while let Some(response) = changes.next().await? {
-///     for event in response.events {
+/// loop {
+///     for event in changes.next_events().await? {
 ///         let kv = event.kv.clone().unwrap_or_default();
 ///         let is_put = event.r#type() == oxetcd_client::pb::mvccpb::event::EventType::Put;
 ///         to(&kv.key, is_put.then_some(&kv.value));
 ///     }
 /// }
-/// # Ok(())
 /// # }
 /// ```
 #[derive(Debug)]
@@ -42,10 +43,17 @@ pub struct Mirror {
     prefix: Bytes,
     /// Revision at which pages are read, or 0 before the first page.
     revision: i64,
+    pages: Resumable<Pages, Result<Option<(i64, pb::RangeResponse)>, Error>>,
+}
+
+/// Reads the pages of a mirror.
+struct Pages {
+    client: Client,
+    prefix: Bytes,
+    revision: i64,
     page: Page,
 }
 
-#[derive(Debug)]
 enum Page {
     /// Start key and key limit of the next page.
     Next(Bytes, i64),
@@ -67,7 +75,7 @@ impl Client {
         let prefix = prefix.into();
         let (first_key, _) = range_of(&prefix);
         let page = Page::Next(first_key, PAGE_KEYS_FIRST);
-        Mirror { client: self.clone(), prefix, revision: 0, page }
+        Mirror::new(self, prefix, 0, page)
     }
 
     /// Mirrors only the changes under `prefix` after `revision`, without the initial copy.
@@ -80,7 +88,7 @@ impl Client {
     /// # Ok(()) });
     /// ```
     pub fn mirror_from(&self, prefix: impl Into<Bytes>, revision: i64) -> Mirror {
-        Mirror { client: self.clone(), prefix: prefix.into(), revision, page: Page::Done }
+        Mirror::new(self, prefix.into(), revision, Page::Done)
     }
 }
 
@@ -93,6 +101,11 @@ fn range_of(prefix: &Bytes) -> (Bytes, Bytes) {
 }
 
 impl Mirror {
+    fn new(client: &Client, prefix: Bytes, revision: i64, page: Page) -> Mirror {
+        let pages = Pages { client: client.clone(), prefix: prefix.clone(), revision, page };
+        Mirror { client: client.clone(), prefix, revision, pages: Resumable::new(pages) }
+    }
+
     /// Returns the revision at which pages are read and after which changes start, or 0 before the
     /// first page.
     ///
@@ -124,7 +137,48 @@ impl Mirror {
     /// # Errors
     /// Fails if the deadline expires or the server returns an error, for example because the
     /// revision was compacted.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. If it is dropped, the next call continues the same read.
     pub async fn next_page(&mut self) -> Result<Option<pb::RangeResponse>, Error> {
+        let read = poll_fn(|cx| self.pages.poll(cx, |pages| Box::pin(pages.next()))).await?;
+        let Some((revision, page)) = read else { return Ok(None) };
+
+        self.revision = revision;
+        Ok(Some(page))
+    }
+
+    /// Returns a watch on the changes after the mirrored revision.
+    ///
+    /// # Panics
+    /// Panics if there is no revision yet because no page has been read.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// client.put("a", "1").await?;
+    /// let mut mirror = client.mirror("a");
+    /// while mirror.next_page().await?.is_some() {}
+    /// client.delete("a").await?;
+    /// assert_eq!(mirror.changes().next_events().await?.len(), 1);
+    /// # Ok(()) });
+    /// ```
+    pub fn changes(&self) -> Watch {
+        assert!(self.revision > 0, "next_page must be called before changes");
+
+        let (key, range_end) = range_of(&self.prefix);
+        let start_revision = self.revision.saturating_add(1);
+        self.client.watch_with(pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            ..Default::default()
+        })
+    }
+}
+
+impl Pages {
+    /// Returns the next page and the revision at which it was read.
+    async fn next(&mut self) -> Result<Option<(i64, pb::RangeResponse)>, Error> {
         let Page::Next(ref key, limit) = self.page else { return Ok(None) };
         let key = key.clone();
 
@@ -161,34 +215,7 @@ impl Mirror {
             _ => Page::Done,
         };
 
-        Ok(Some(page))
-    }
-
-    /// Returns a watch on the changes after the mirrored revision.
-    ///
-    /// # Panics
-    /// Panics if there is no revision yet because no page has been read.
-    ///
-    /// ```
-    /// # oxetcd_server::doctest(async |client| {
-    /// client.put("a", "1").await?;
-    /// let mut mirror = client.mirror("a");
-    /// while mirror.next_page().await?.is_some() {}
-    /// client.delete("a").await?;
-    /// assert_eq!(mirror.changes().next_events().await?.len(), 1);
-    /// # Ok(()) });
-    /// ```
-    pub fn changes(&self) -> Watch {
-        assert!(self.revision > 0, "next_page must be called before changes");
-
-        let (key, range_end) = range_of(&self.prefix);
-        let start_revision = self.revision.saturating_add(1);
-        self.client.watch_with(pb::WatchCreateRequest {
-            key,
-            range_end,
-            start_revision,
-            ..Default::default()
-        })
+        Ok(Some((self.revision, page)))
     }
 }
 

@@ -10,8 +10,9 @@
 //! is reported as a deletion. A watch survives compaction by reading all endpoints again and
 //! reporting the differences.
 
-use crate::call::Client;
+use crate::client::Client;
 use crate::error::Error;
+use crate::resumable::Resumable;
 use crate::watch::Watch;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::event::EventType;
@@ -21,6 +22,9 @@ use bytes::Bytes;
 use pb::request_op::Request as Op;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use tonic::Code;
 
 /// Maximum number of endpoints per target. Exceeding it is an error, because a partial list would
@@ -134,20 +138,13 @@ fn escaped(json: &str) -> String {
 /// shop.add("a", &Endpoint::new("10.0.0.1:8080"), session.lease()).await?;
 /// // Receive all current instances, then every change.
 /// let mut updates = shop.watch();
-/// let follow = async {
-///     loop {
-///         for update in updates.next().await? {
-///             match update {
-///                 Update::Add { endpoint, .. } => println!("call {}", endpoint.addr),
-///                 Update::Delete { name } => println!("{name:?} is gone"),
-///             }
+/// loop {
+///     for update in updates.next().await? {
+///         match update {
+///             Update::Add { endpoint, .. } => println!("call {}", endpoint.addr),
+///             Update::Delete { name } => println!("{name:?} is gone"),
 ///         }
 ///     }
-/// };
-/// // Polling `until_expired` keeps the session alive.
-/// tokio::select! {
-///     outcome = follow => outcome,
-///     () = session.until_expired() => Err(oxetcd_client::Error::SessionExpired),
 /// }
 /// # }
 /// ```
@@ -209,6 +206,9 @@ impl Naming {
     /// # Errors
     /// Fails if the value is too large or the server returns an error. If the response is lost, the
     /// endpoint may or may not have been added. Retrying is safe.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the request may or may not be applied.
     pub async fn add(
         &self,
         name: impl AsRef<[u8]>,
@@ -233,6 +233,9 @@ impl Naming {
     ///
     /// # Errors
     /// Fails if the server returns an error.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the request may or may not be applied.
     pub async fn delete(&self, name: impl AsRef<[u8]>) -> Result<(), Error> {
         self.update(&[Update::Delete { name: Bytes::copy_from_slice(name.as_ref()) }], 0).await
     }
@@ -253,6 +256,9 @@ impl Naming {
     /// # Errors
     /// Fails if a value is too large or the server returns an error, for example for a duplicate
     /// name or too many operations in one transaction.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the request may or may not be applied.
     pub async fn update(&self, updates: &[Update], lease: i64) -> Result<(), Error> {
         let success =
             updates.iter().map(|update| self.operation(update, lease)).collect::<Result<_, _>>()?;
@@ -301,6 +307,9 @@ impl Naming {
     ///
     /// # Errors
     /// Fails if there are more than [`ENDPOINTS_MAX`] keys or the server returns an error.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, because it only reads.
     pub async fn list(&self) -> Result<BTreeMap<Bytes, Endpoint>, Error> {
         self.read(true).await.map(|(found, _)| found)
     }
@@ -349,12 +358,12 @@ impl Naming {
     /// # Ok(()) });
     /// ```
     pub fn watch(&self) -> Updates {
-        Updates {
+        Updates(Resumable::new(Follower {
             naming: self.clone(),
             known: KnownEndpoints::default(),
             watch: None,
             initialized: false,
-        }
+        }))
     }
 }
 
@@ -363,9 +372,20 @@ fn invalid(message: String) -> Error {
     Error::Rpc { code: Code::InvalidArgument, message: format!("endpoints: {message}") }
 }
 
-/// A stream of changes to the endpoints of a target.
+/// The changes to the endpoints of a target. As a [`Stream`](futures_util::Stream), it yields the
+/// results of [`Updates::next`] and never ends.
 #[derive(Debug)]
-pub struct Updates {
+pub struct Updates(Resumable<Follower, Result<Vec<Update>, Error>>);
+
+impl futures_util::Stream for Updates {
+    type Item = Result<Vec<Update>, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_updates(cx).map(Some)
+    }
+}
+
+struct Follower {
     naming: Naming,
     known: KnownEndpoints,
     /// The active watch, or `None` if all endpoints must be read first.
@@ -379,7 +399,7 @@ impl Updates {
     /// later calls.
     ///
     /// Broken connections are reestablished. If the history was compacted in the meantime, all
-    /// endpoints are read again and the differences are returned. This method is cancel safe.
+    /// endpoints are read again and the differences are returned.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {
@@ -393,13 +413,26 @@ impl Updates {
     /// # Errors
     /// Fails if the server returns an error or there are more than [`ENDPOINTS_MAX`] endpoints. The
     /// next call resumes from the last returned state.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe. Dropping it loses no update and does not interrupt a read.
     pub async fn next(&mut self) -> Result<Vec<Update>, Error> {
+        poll_fn(|cx| self.poll_updates(cx)).await
+    }
+
+    fn poll_updates(&mut self, cx: &mut Context<'_>) -> Poll<Result<Vec<Update>, Error>> {
+        self.0.poll(cx, |follower| Box::pin(follower.next()))
+    }
+}
+
+impl Follower {
+    async fn next(&mut self) -> Result<Vec<Update>, Error> {
         loop {
             let is_first_call = !self.initialized;
             let updates = match &mut self.watch {
                 None => self.read_all().await?,
                 Some(watch) => {
-                    let response = watch.next().await;
+                    let response = watch.message().await;
                     self.handle_response(response)?
                 }
             };

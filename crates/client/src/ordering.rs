@@ -2,7 +2,7 @@
 //! response with an older revision than one already seen is discarded and the read is retried on
 //! another member.
 
-use crate::call::Client;
+use crate::client::Client;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use pb::request_op::Request;
@@ -87,6 +87,9 @@ impl Ordered {
     /// # Errors
     /// Fails if the server returns an error, the deadline expires, or no member has reached that
     /// revision.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, because it only reads.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         let before = self.seen.get();
 
@@ -115,6 +118,9 @@ impl Ordered {
     /// # Errors
     /// Fails if the server returns an error, the deadline expires, or no member has reached the
     /// highest revision seen.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the request may or may not be applied.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         let before = self.seen.get();
 
@@ -130,7 +136,7 @@ impl Ordered {
     }
 
     fn attempts(&self) -> usize {
-        self.client.endpoints().len().saturating_mul(ROUNDS_MAX).saturating_add(1)
+        self.client.pool.len().saturating_mul(ROUNDS_MAX).saturating_add(1)
     }
 }
 

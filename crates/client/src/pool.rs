@@ -9,14 +9,17 @@
 //! ```
 //! Dialing runs in a background task, and a call waits for any endpoint to be ready. An
 //! unresponsive host therefore delays a call by at most [`HEAD_START`], and is marked as down once
-//! the dial fails.
+//! the dial fails. Among connected endpoints, the healthiest are used; see [`crate::health`].
 
 use crate::cause::Cause;
 use crate::config::{Address, Config};
 use crate::dial::{Connection, DialError, attempt_timeout, dial};
+use crate::health::Health;
+use crate::token::Login;
+use crate::watch::SharedStreams;
 use parking_lot::Mutex;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -31,17 +34,20 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// Time to wait for one endpoint to connect before also dialing the next (RFC 8305, section 5).
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// A client's connections, at most one per endpoint.
-#[derive(Debug)]
+/// A client's connections, at most one per endpoint, and the work that its clones share on them.
 pub struct Pool {
     /// Per-endpoint state. The whole list is replaced when the endpoints change.
     slots: RwLock<Slots>,
     next: AtomicUsize,
     setup: Arc<Setup>,
+    /// The latest login.
+    pub login: Mutex<Option<Login>>,
+    pub watch_streams: SharedStreams,
+    /// Whether the task for [`Config::sync_interval`] has been started.
+    pub is_syncing: AtomicBool,
 }
 
 /// Dial settings shared by all endpoints of a pool.
-#[derive(Debug)]
 struct Setup {
     config: Config,
     /// The TLS client (`None` for plaintext), or the error from loading the TLS configuration.
@@ -52,7 +58,6 @@ struct Setup {
 
 type Slots = Arc<[Arc<Slot>]>;
 
-#[derive(Debug)]
 struct Slot {
     /// The endpoint as written in the configuration.
     endpoint: String,
@@ -60,7 +65,6 @@ struct Slot {
     state: Mutex<State>,
 }
 
-#[derive(Debug)]
 struct State {
     phase: Phase,
     backoff: Duration,
@@ -70,7 +74,6 @@ struct State {
     has_timed_out: bool,
 }
 
-#[derive(Debug)]
 enum Phase {
     Idle,
     Dialing {
@@ -121,7 +124,14 @@ impl Pool {
         // Start at a random endpoint, as grpc-go's round robin does. Otherwise every etcdctl
         // command would use the first.
         let first = getrandom::u32().unwrap_or(0) as u16;
-        Pool { slots, next: AtomicUsize::new(first.into()), setup }
+        Pool {
+            slots,
+            next: AtomicUsize::new(first.into()),
+            setup,
+            login: Mutex::default(),
+            watch_streams: SharedStreams::default(),
+            is_syncing: AtomicBool::default(),
+        }
     }
 
     /// Returns the error from loading the TLS configuration, if there was one.
@@ -166,6 +176,16 @@ impl Pool {
         self.slots().first().map(|slot| slot.address.authority().to_owned()).unwrap_or_default()
     }
 
+    /// Returns the open connections, and starts the dials that are due.
+    pub fn connections(&self) -> Vec<Arc<Connection>> {
+        let now = Instant::now();
+        let connection = |slot: &Arc<Slot>| match slot.poll(&self.setup, now) {
+            Readiness::Ready(conn) => Some(conn),
+            Readiness::Connecting(_) | Readiness::BackingOff(_) => None,
+        };
+        self.slots().iter().filter_map(connection).collect()
+    }
+
     /// Waits for a connection to the next available endpoint. At the deadline, returns the latest
     /// dial error, even if another attempt is in progress.
     pub(crate) async fn ready(&self, deadline: Option<Instant>) -> Result<Arc<Connection>, String> {
@@ -188,18 +208,20 @@ impl Pool {
         }
     }
 
-    /// Returns the first ready connection in round-robin order from index `first`, starting dials
-    /// as needed. Otherwise returns the time at which to check again, unless a dial finishes
-    /// earlier.
+    /// Returns the first of the healthiest connections in round-robin order from index `first`,
+    /// starting dials as needed. Otherwise returns the time at which to check again, unless a dial
+    /// finishes earlier.
     fn try_pick(&self, first: usize) -> Result<Arc<Connection>, Option<Instant>> {
         let slots = self.slots();
         let now = Instant::now();
 
         let mut retry_at: Option<Instant> = None;
+        let mut suspects = Vec::new();
         for offset in 0..slots.len() {
             let slot = &slots[(first + offset) % slots.len()];
             match slot.poll(&self.setup, now) {
-                Readiness::Ready(conn) => return Ok(conn),
+                Readiness::Ready(conn) if conn.health() == Health::Trusted => return Ok(conn),
+                Readiness::Ready(conn) => suspects.push(conn),
                 Readiness::Connecting(until) if until > now => return Err(Some(until)),
                 Readiness::Connecting(_) => {}
                 Readiness::BackingOff(until) => {
@@ -208,7 +230,7 @@ impl Pool {
             }
         }
 
-        Err(retry_at)
+        suspects.into_iter().min_by_key(|conn| conn.health()).ok_or(retry_at)
     }
 
     /// Records a timeout for endpoints still being dialed when a call's deadline expires, and

@@ -1,7 +1,7 @@
 //! Forwards gRPC calls to the cluster on behalf of a proxy. This module only picks the connection
 //! and does not decode requests or responses.
 
-use crate::call::Client;
+use crate::client::Client;
 use crate::dial::Connection;
 use http_body::Frame;
 use std::future::poll_fn;

@@ -1,7 +1,8 @@
 //! Downloads a database snapshot (clientv3's `snapshot`). The data is verified against its trailing
 //! checksum, and the file gets its final name only after it is fully on disk.
 
-use crate::call::{Client, Stream};
+use crate::call::Stream;
+use crate::client::Client;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use sha2::{Digest as _, Sha256};
@@ -88,6 +89,9 @@ impl Client {
     /// # Errors
     /// Fails on a server error, an I/O error or a bad checksum. An incomplete download never
     /// creates or replaces the file at `path`. A pipe or a device is written to directly.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, it deletes its partial download and leaves the file at `path` alone.
     pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, SaveError> {
         if let Some(mut pipe) = open_in_place(path)? {
             return receive(self.snapshot().await?, &mut pipe, |_, _| ()).await;
@@ -95,19 +99,10 @@ impl Client {
 
         let mut part = path.as_os_str().to_owned();
         part.push(".part");
-        let part = Path::new(&part);
+        let part = PartFile(part.into());
 
-        let outcome = self.save_part(part).await.and_then(|saved| {
-            std::fs::rename(part, path)?;
-            Ok(saved)
-        });
-        if outcome.is_err() {
-            // Remove the partial file. If that fails too, the original error is the more useful
-            // one.
-            let _ = std::fs::remove_file(part);
-        }
-
-        let saved = outcome?;
+        let saved = self.save_part(&part.0).await?;
+        std::fs::rename(&part.0, path)?;
         sync_directory_of(path)?;
         Ok(saved)
     }
@@ -118,6 +113,15 @@ impl Client {
         let saved = receive(stream, &mut file, |_, _| ()).await?;
         file.sync_all()?;
         Ok(saved)
+    }
+}
+
+/// The path of a download in progress. Dropping it deletes the file, unless that has been renamed.
+struct PartFile(std::path::PathBuf);
+
+impl Drop for PartFile {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
     }
 }
 

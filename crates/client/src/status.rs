@@ -13,28 +13,38 @@ pub struct AttemptError {
     pub status: Status,
     /// The connection used, or `None` if none could be established.
     pub conn: Option<Arc<Connection>>,
-    /// Whether it is certain that no server processed the request, which makes even a write safe to
-    /// resend.
-    pub unsent: bool,
-    /// Whether the client's deadline expired.
-    pub timed_out: bool,
+    pub ending: Ending,
+}
+
+/// How an attempt failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// It is certain that no server processed the request, which makes even a write safe to resend.
+    Unsent,
+    /// The member cannot serve the request, and it is safe to send it to another.
+    Redirected,
+    /// The client's deadline expired while it waited for the response.
+    TimedOut,
+    /// The server returned an error, or the connection broke.
+    Failed,
 }
 
 impl AttemptError {
     /// Creates the error for an attempt that got no connection.
     pub fn unconnected(status: Status) -> AttemptError {
-        AttemptError {
-            conn: None,
-            unsent: true,
-            timed_out: status.code() == Code::DeadlineExceeded,
-            status,
-        }
+        AttemptError { status, conn: None, ending: Ending::Unsent }
     }
 }
 
 impl From<AttemptError> for crate::Error {
     fn from(failed: AttemptError) -> crate::Error {
-        if failed.timed_out { crate::Error::DeadlineExceeded } else { failed.status.into() }
+        match failed.ending {
+            Ending::TimedOut => crate::Error::TIMED_OUT,
+            Ending::Unsent if failed.status.code() == Code::DeadlineExceeded => {
+                crate::Error::DeadlineExceeded { was_sent: false }
+            }
+            _ => failed.status.into(),
+        }
     }
 }
 

@@ -14,7 +14,7 @@
 //! * The commit is sent only once. If its response is lost, the outcome is unknown and an error is
 //!   returned.
 
-use crate::call::Client;
+use crate::client::Client;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
@@ -125,8 +125,11 @@ impl Client {
     ///
     /// # Errors
     /// Returns the closure's error, in which case nothing was written. Also fails if the server
-    /// returns an error or the deadline expires. If the connection broke during the commit
-    /// (`Unavailable`), the transaction may have been applied.
+    /// returns an error or the deadline expires. [`Error::may_have_applied`] then tells whether
+    /// the transaction may have been committed.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the transaction is applied either completely or not at all.
     pub async fn transact<T, E: From<Error>, Fut: Future<Output = Result<T, E>>>(
         &self,
         apply: impl FnMut(Stm) -> Fut,
@@ -149,6 +152,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails in the same cases as `Client::transact`.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the transaction is applied either completely or not at all.
     pub async fn transact_with<T, E: From<Error>, Fut: Future<Output = Result<T, E>>>(
         &self,
         isolation: Isolation,
@@ -204,6 +210,9 @@ impl Stm {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires. The closure should propagate
     /// the error.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, because it only reads.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key = key.into();
         match self.run.lock().writes.get(&key) {
@@ -233,6 +242,9 @@ impl Stm {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires. The closure should propagate
     /// the error.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, because it only reads.
     pub async fn revision(&self, key: impl Into<Bytes>) -> Result<i64, Error> {
         Ok(self.read(key.into()).await?.revision())
     }
@@ -254,6 +266,9 @@ impl Stm {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires. The closure should propagate
     /// the error.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, because it only reads.
     pub async fn fetch<K: Into<Bytes>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -425,7 +440,7 @@ impl Stm {
             keys => {
                 let success = keys.iter().map(|key| op(Op::RequestRange(get(key)))).collect();
                 let request = pb::TxnRequest { success, ..Default::default() };
-                let response = self.client.repeatable_txn(request).await?;
+                let response = self.client.send_repeatable(request).await?;
                 (response.header, ranges_of(response))
             }
         };

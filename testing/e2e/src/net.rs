@@ -211,13 +211,18 @@ impl Drop for Net {
 /// Runs `work` on a new Tokio runtime, inside the router namespace of `net` if given, so that it
 /// can reach the members.
 pub fn run<T: Send>(net: Option<&Net>, work: impl Future<Output = T> + Send) -> T {
+    run_local(net, async || work.await)
+}
+
+/// Like [`run`], for a future that cannot be sent to another thread.
+pub fn run_local<T: Send>(net: Option<&Net>, work: impl AsyncFnOnce() -> T + Send) -> T {
     let inside = || {
         if let Some(net) = net {
             net.enter();
         }
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        runtime.expect("failed to build the Tokio runtime").block_on(work)
+        runtime.expect("failed to build the Tokio runtime").block_on(work())
     };
     // Use a separate thread, so that the test thread stays in its original network namespace.
     let result = std::thread::scope(|scope| scope.spawn(inside).join());

@@ -29,7 +29,7 @@ mod cache;
 mod session;
 mod txn;
 
-use crate::call::Client;
+use crate::client::Client;
 use crate::error::Error;
 use crate::recipes::wait_for_deletion;
 use api::pb::etcdserverpb as pb;
@@ -155,6 +155,9 @@ impl Leasing {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, it may leave an unused lease, which expires after `ttl`.
     pub async fn join(
         client: &Client,
         prefix: impl Into<Bytes>,
@@ -178,6 +181,9 @@ impl Leasing {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, it may leave an unused lease, which expires after `ttl`.
     pub async fn join_in(
         client: &Client,
         namespace: impl Into<Bytes>,
@@ -199,10 +205,8 @@ impl Leasing {
             lease_lost: Notify::new(),
         });
 
-        let (session, watch) = client.until_deadline(session::open(&shared)).await?;
-        *shared.session.lock() = Some(session);
-
-        let task = tokio::spawn(session::maintain(shared.clone(), (session, watch)));
+        let opened = client.until_deadline(session::open(&shared)).await?;
+        let task = tokio::spawn(session::maintain(shared.clone(), opened));
         let background = Arc::new(Background(task.abort_handle()));
         Ok(Leasing { shared, client: client.clone(), _background: background })
     }
@@ -238,6 +242,9 @@ impl Leasing {
     ///
     /// # Errors
     /// Fails if the lease cannot be revoked. The keys are then released when it expires.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the keys may stay owned until the lease expires.
     pub async fn close(self) -> Result<(), Error> {
         self._background.0.abort();
         self.shared.cache.lock().clear();
@@ -262,6 +269,9 @@ impl Leasing {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, because it only reads.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         if !is_cacheable(&request) || !self.is_session_user() {
             return self.client.send(request).await;
@@ -301,8 +311,10 @@ impl Leasing {
 
     /// Returns the ID of the session lease, unless the lease may have expired.
     fn lease(&self) -> Option<i64> {
-        let session = *self.shared.session.lock();
-        session.filter(|session| Instant::now() < session.valid_until).map(|session| session.lease)
+        let session = self.shared.session.lock();
+        let valid =
+            session.as_ref().filter(|session| Instant::now() < session.expiry.valid_until());
+        valid.map(|session| session.lease)
     }
 
     /// Reads a key and takes ownership if it has no owner. Returns `None` if the client may not
@@ -354,7 +366,7 @@ impl Leasing {
             failure: vec![get(key.clone()), get(leasing_key)],
         };
 
-        let result = self.client.repeatable_txn(request).await?;
+        let result = self.client.send_repeatable(request).await?;
 
         // Both branches read the key first. The failure branch then reads its leasing key.
         let header = result.header.unwrap_or_default();
@@ -400,6 +412,9 @@ impl Leasing {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires, possibly while waiting for
     /// another owner to release the key.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the write may or may not be applied. Its keys leave the cache.
     pub async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
         let key = request.key.clone();
         let (header, result) = self.write_one(&key, Op::RequestPut(request)).await?;
@@ -426,6 +441,9 @@ impl Leasing {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires, possibly while waiting for
     /// another owner to release a key.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the write may or may not be applied. Its keys leave the cache.
     pub async fn delete_range(
         &self,
         request: pb::DeleteRangeRequest,
@@ -466,6 +484,9 @@ impl Leasing {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the request may or may not be applied.
     pub async fn compact(
         &self,
         request: pb::CompactionRequest,
@@ -512,7 +533,7 @@ impl Leasing {
         };
 
         // The request is idempotent, so it is safe to resend.
-        let result = self.client.repeatable_txn(request).await?;
+        let result = self.client.send_repeatable(request).await?;
         if !result.succeeded {
             return Ok(());
         }

@@ -4,6 +4,7 @@
 use super::Shared;
 use super::cache::Release;
 use crate::error::Error;
+use crate::lease::{Expiry, KeepAlive};
 use crate::recipes::session_ttl;
 use crate::watch::Watch;
 use api::pb::etcdserverpb as pb;
@@ -21,44 +22,41 @@ const RETRY: Duration = Duration::from_millis(250);
 /// Maximum number of revoked keys released concurrently.
 const CONCURRENT_RELEASES_MAX: usize = 64;
 
-/// A session lease and the earliest time at which it can expire.
-#[derive(Clone, Copy, Debug)]
+/// A session lease, as requests see it.
+#[derive(Clone, Debug)]
 pub(super) struct Session {
     pub lease: i64,
-    pub valid_until: Instant,
+    pub expiry: Expiry,
 }
 
-/// Grants a lease and watches the leasing keys from the next revision, so that no change to this
-/// session's keys is missed.
-pub(super) async fn open(shared: &Shared) -> Result<(Session, Watch), Error> {
-    let ttl = session_ttl(shared.ttl);
-    // Count the TTL from before the grant request is sent. The server starts counting later, so the
-    // lease cannot expire before `valid_until`.
-    let valid_until = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
-    let granted = shared.client.send(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+/// Grants a lease and makes it the session's. Also watches the leasing keys from the next revision,
+/// so that no change to this session's keys is missed.
+pub(super) async fn open(shared: &Shared) -> Result<(KeepAlive, Watch), Error> {
+    let renewals = shared.client.grant_and_keep_alive(session_ttl(shared.ttl)).await?;
 
-    let revision = granted.header.as_ref().map_or(0, |header| header.revision);
     let (key, range_end) = shared.mapper.all();
-    let start_revision = revision + 1;
+    let start_revision = renewals.header().revision + 1;
     let request = pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
     let watch = shared.client.watch_with(request);
 
-    Ok((Session { lease: granted.id, valid_until }, watch))
+    let session = Session { lease: renewals.lease(), expiry: renewals.expiry.clone() };
+    *shared.session.lock() = Some(session);
+    Ok((renewals, watch))
 }
 
 /// Maintains a session forever, creating a new one whenever the current one is lost.
-pub(super) async fn maintain(shared: Arc<Shared>, first: (Session, Watch)) {
+pub(super) async fn maintain(shared: Arc<Shared>, first: (KeepAlive, Watch)) {
     let mut next = Some(first);
     loop {
-        if let Some((session, watch)) = next.take() {
-            *shared.session.lock() = Some(session);
-            run_session(&shared, session, watch).await;
+        if let Some((renewals, watch)) = next.take() {
+            let lease = renewals.lease();
+            run_session(&shared, renewals, watch).await;
 
             *shared.session.lock() = None;
             shared.cache.lock().clear();
 
             // Ignore errors: the lease is either already gone or will expire.
-            let revoke = pb::LeaseRevokeRequest { id: session.lease };
+            let revoke = pb::LeaseRevokeRequest { id: lease };
             let _ = shared.client.with_timeout(RETRY).send(revoke).await;
         }
 
@@ -68,25 +66,11 @@ pub(super) async fn maintain(shared: Arc<Shared>, first: (Session, Watch)) {
 }
 
 /// Runs a session until its lease or its watch ends, or a request finds that the lease is gone.
-async fn run_session(shared: &Arc<Shared>, session: Session, watch: Watch) {
-    let mut tasks = JoinSet::new();
-    tasks.spawn(renew(shared.clone(), session));
-    tasks.spawn(watch_revocations(shared.clone(), session.lease, watch));
-
+async fn run_session(shared: &Arc<Shared>, renewals: KeepAlive, watch: Watch) {
     tokio::select! {
-        _ = tasks.join_next() => {}
+        () = renewals.expired() => {}
+        () = watch_revocations(shared.clone(), renewals.lease(), watch) => {}
         () = shared.lease_lost.notified() => {}
-    }
-}
-
-async fn renew(shared: Arc<Shared>, session: Session) {
-    let mut renewals = shared.client.keep_alive_from(session.lease, session.valid_until);
-    while let Ok(Some(_)) = renewals.next().await {
-        if let Some(session) = &mut *shared.session.lock()
-            && let Some(valid_until) = renewals.valid_until()
-        {
-            session.valid_until = valid_until;
-        }
     }
 }
 
@@ -96,7 +80,7 @@ async fn watch_revocations(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_RELEASES_MAX));
     let mut tasks = JoinSet::new();
 
-    while let Ok(Some(response)) = watch.next().await {
+    while let Ok(Some(response)) = watch.message().await {
         if response.canceled {
             return;
         }
@@ -148,7 +132,7 @@ pub(super) async fn release_key(shared: &Shared, release: &Release) {
     let success = vec![op(Op::RequestDeleteRange(delete))];
     let request = pb::TxnRequest { compare, success, failure: Vec::new() };
 
-    while shared.client.send(request.clone()).await.is_err() {
+    while shared.client.send_repeatable(request.clone()).await.is_err() {
         tokio::time::sleep(RETRY).await;
     }
 

@@ -71,6 +71,9 @@ impl Leasing {
     /// # Errors
     /// Fails if the server returns an error or the deadline expires, possibly while waiting for
     /// another owner to release a key.
+    ///
+    /// # Cancel safety
+    /// If this method is dropped, the write may or may not be applied. Its keys leave the cache.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         if let Some(response) = self.evaluate_locally(&request) {
             return Ok(response);

@@ -23,7 +23,7 @@ async fn session_expires_when_server_is_unresponsive() {
 
     let start = Instant::now();
     let session = Session::new(&fake.client().await, 3).await.expect("a session");
-    tokio::time::timeout(Duration::from_secs(20), session.until_expired())
+    tokio::time::timeout(Duration::from_secs(20), session.expired())
         .await
         .expect("session expires locally");
 
@@ -47,7 +47,7 @@ async fn learner_rejection_does_not_expire_session() {
     let fake = fake.await;
 
     let session = Session::new(&fake.client().await, 3).await.expect("a session");
-    tokio::time::timeout(Duration::from_secs(5), session.until_expired())
+    tokio::time::timeout(Duration::from_secs(5), session.expired())
         .await
         .expect_err("session stays alive");
     assert!(fake.count("LeaseKeepAlive") > 3, "{}", fake.count("LeaseKeepAlive"));
@@ -68,7 +68,7 @@ async fn stalled_stream_fails_at_deadline() {
     let result = tokio::time::timeout(Duration::from_secs(20), stream.next())
         .await
         .expect("stream times out");
-    assert_eq!(result, Err(Error::DeadlineExceeded));
+    assert_eq!(result, Err(Error::DeadlineExceeded { was_sent: true }));
 }
 
 /// If the stream breaks between two fragments of one revision's events, the watch resumes from its
@@ -85,13 +85,15 @@ async fn watch_broken_between_fragments_loses_no_events() {
         ..Default::default()
     };
 
+    let created = || pb::WatchResponse { created: true, ..Default::default() }.encode_to_vec();
     let fake = FakeServer::start(move |_, call_index| match call_index {
         0 => Action::Respond(
-            vec![make_response(true, "a").encode_to_vec().into()],
+            vec![created().into(), make_response(true, "a").encode_to_vec().into()],
             Code::Unavailable,
         ),
         _ => Action::Respond(
             vec![
+                created().into(),
                 make_response(true, "a").encode_to_vec().into(),
                 make_response(false, "b").encode_to_vec().into(),
             ],
@@ -103,9 +105,8 @@ async fn watch_broken_between_fragments_loses_no_events() {
     let request =
         pb::WatchCreateRequest { start_revision: 3, fragment: true, ..Default::default() };
     let mut watch = fake.client().await.watch_with(request);
-    let response = watch.next().await.expect("watch response").expect("events");
-    let keys: Vec<_> =
-        response.events.into_iter().filter_map(|event| event.kv).map(|kv| kv.key).collect();
+    let events = watch.next_events().await.expect("events");
+    let keys: Vec<_> = events.into_iter().filter_map(|event| event.kv).map(|kv| kv.key).collect();
     assert_eq!(keys, ["a", "b"]);
 
     let starts = fake.calls().into_iter().map(|(_, message)| {
@@ -114,7 +115,7 @@ async fn watch_broken_between_fragments_loses_no_events() {
             other => panic!("{other:?}"),
         }
     });
-    assert_eq!(starts.collect::<Vec<_>>(), [3, 3]);
+    assert_eq!(starts.take(2).collect::<Vec<_>>(), [3, 3]);
 }
 
 /// The client needs a new token when auth is enabled, and again after a restart, because members
@@ -148,14 +149,14 @@ async fn client_with_password_refreshes_token() {
         client.watch_with(pb::WatchCreateRequest { key: "b".into(), ..Default::default() });
     assert!(
         watch
-            .next()
+            .message()
             .await
             .expect("watch response")
             .is_some_and(|response| response.created && !response.canceled)
     );
 
     let session = Session::new(&client, 9).await.expect("a session");
-    let mut renewals = client.keep_alive(session.lease());
+    let mut renewals = client.keep_alive(session.lease()).await.expect("a lease");
     assert!(renewals.next().await.expect("a renewal").is_some());
 
     server.stop();
@@ -163,7 +164,7 @@ async fn client_with_password_refreshes_token() {
 
     let seen = async {
         loop {
-            let response = watch.next().await.expect("watch resumes").expect("watch is open");
+            let response = watch.message().await.expect("watch resumes").expect("watch is open");
             assert!(!response.canceled, "{response:?}");
             if let Some(kv) = response.events.into_iter().find_map(|event| event.kv) {
                 return kv.key;

@@ -1,19 +1,13 @@
 //! Tests the client's locks and elections against a real server.
 
+use crate::support::{eventually, serve};
 use bytes::Bytes;
 use oxetcd_client::pb::etcdserverpb as pb;
-use oxetcd_client::{Client, Config, Election, Error, Mutex, Session};
-use oxetcd_e2e::paths::oxetcd_binary;
-use oxetcd_e2e::process::{Launch, Server};
-use oxetcd_e2e::temp::TempDir;
-
-async fn serve(label: &str) -> (TempDir, Server, Client) {
-    let dir = TempDir::new(label);
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
-    let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
-    let client = Client::connect(config).await.expect("connect to server");
-    (dir, server, client)
-}
+use oxetcd_client::{Client, Config, Election, Error, Mutex, Op, Session};
+use rustix::process::Signal;
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_stream::StreamExt as _;
 
 /// Returns the number of sessions queued for `name`, including the holder.
 async fn queue_len(client: &Client, name: &str) -> i64 {
@@ -24,105 +18,176 @@ async fn queue_len(client: &Client, name: &str) -> i64 {
 }
 
 async fn wait_for_queue_len(client: &Client, name: &str, count: i64) {
-    while queue_len(client, name).await != count {
-        tokio::task::yield_now().await;
-    }
+    eventually("the queue's length", async || queue_len(client, name).await == count).await;
 }
 
-/// Writes the key `mark` if the lock is held, and returns whether it did.
-async fn guarded_put(client: &Client, mutex: &Mutex<'_>) -> bool {
-    let put = pb::PutRequest { key: "mark".into(), ..Default::default() };
-    let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
-    let request =
-        pb::TxnRequest { compare: vec![mutex.is_owner()], success: vec![put], failure: Vec::new() };
-    client.send(request).await.expect("a transaction").succeeded
+/// Writes the key `mark` if `fence` holds, and returns whether it did.
+async fn guarded_put(client: &Client, fence: pb::Compare) -> bool {
+    client.txn().when(fence).then(Op::put("mark", "")).await.expect("a transaction").succeeded()
+}
+
+async fn two_sessions(client: &Client) -> (Session, Session) {
+    (Session::new(client, 600).await.unwrap(), Session::new(client, 600).await.unwrap())
 }
 
 #[tokio::test]
 async fn try_lock_does_not_wait() {
     let (_dir, _server, client) = serve("try-lock").await;
-    let one = Session::new(&client, 600).await.unwrap();
-    let two = Session::new(&client, 600).await.unwrap();
+    let (one, two) = two_sessions(&client).await;
     let first = Mutex::new(&one, "l");
     let second = Mutex::new(&two, "l");
 
-    assert!(!guarded_put(&client, &first).await, "the lock is not held yet");
+    let guard = first.try_lock().await.unwrap().unwrap();
+    let fence = guard.is_owner();
+    assert!(first.try_lock().await.unwrap().is_none());
+    assert!(second.try_lock().await.unwrap().is_none());
+    wait_for_queue_len(&client, "l", 1).await;
+    assert!(guarded_put(&client, fence.clone()).await);
 
-    assert!(first.try_lock().await.unwrap().is_some());
-    assert_eq!(second.try_lock().await.unwrap(), None);
-    assert_eq!(queue_len(&client, "l").await, 1, "a failed try_lock must leave the queue");
-    assert!(guarded_put(&client, &first).await && !guarded_put(&client, &second).await);
+    // A release in progress does not make the lock look taken to its own session.
+    drop(guard);
+    let guard = first.try_lock().await.unwrap().unwrap();
+    assert!(!guarded_put(&client, fence).await, "a fence applies only to its own hold");
 
-    first.unlock().await.unwrap();
-    assert!(!guarded_put(&client, &first).await);
+    one.close().await.unwrap();
+    guard.lost().await;
+    assert!(!guarded_put(&client, guard.is_owner()).await);
     assert!(second.try_lock().await.unwrap().is_some());
-    assert!(guarded_put(&client, &second).await);
+    assert_eq!(first.try_lock().await.err(), Some(Error::SessionExpired));
+}
 
-    two.close().await.unwrap();
-    assert!(!guarded_put(&client, &second).await, "closing the session must release the lock");
+#[tokio::test]
+async fn dropped_waiter_and_dropped_guard_leave_the_queue() {
+    let (_dir, _server, client) = serve("lock-dropped").await;
+    let (holder, waiter) = two_sessions(&client).await;
+    let guard = Mutex::new(&holder, "l").lock().await.unwrap();
+
+    let wanted = Mutex::new(&waiter, "l");
+    tokio::select! {
+        _ = wanted.lock() => panic!("the lock is taken"),
+        () = wait_for_queue_len(&client, "l", 2) => {}
+    }
+    wait_for_queue_len(&client, "l", 1).await;
+
+    // A thread without a runtime can drop a guard.
+    std::thread::spawn(move || drop(guard)).join().unwrap();
+    wait_for_queue_len(&client, "l", 0).await;
+}
+
+#[tokio::test]
+async fn contenders_with_one_lease_take_turns() {
+    let (_dir, _server, client) = serve("lock-shared").await;
+    let session = Session::new(&client, 600).await.unwrap();
+    let twin = Session::with_lease(&client.with_new_connections(), session.lease()).await.unwrap();
+
+    let old = Election::new(&session, "e").campaign("old").await.unwrap();
+    let old_revision = old.revision();
+    assert!(Mutex::new(&twin, "e").try_lock().await.unwrap().is_none());
+
+    let election = Election::new(&twin, "e");
+    let (new, resigned) = tokio::join!(election.campaign("new"), old.resign());
+    resigned.unwrap();
+
+    let new = new.unwrap();
+    assert!(new.revision() > old_revision);
+    assert!(guarded_put(&client, new.is_leader()).await);
+    assert_eq!(Election::leader(&client, "e").await.unwrap().value, "new");
+}
+
+#[tokio::test]
+async fn session_on_an_existing_lease_takes_over_its_key() {
+    let (_dir, _server, client) = serve("lock-resumed").await;
+    let lease = client.lease_grant(600).await.unwrap().id;
+    let created = client.put(format!("e/{lease:x}"), "old").lease(lease).await.unwrap();
+
+    let session = Session::with_lease(&client, lease).await.unwrap();
+    let leader = Election::new(&session, "e").campaign("new").await.unwrap();
+    assert_eq!(leader.revision(), created.revision());
+    assert_eq!(Election::leader(&client, "e").await.unwrap().value, "new");
+
+    let missing = Session::with_lease(&client, 7).await.unwrap_err();
+    assert!(missing.is(&api::Error::LeaseNotFound));
+}
+
+#[tokio::test]
+async fn guard_keeps_its_session_alive_beyond_the_deadline_of_its_client() {
+    let (_dir, _server, client) = serve("session-alive").await;
+    let short_lived = client.with_timeout(Duration::from_secs(4));
+    let session = Session::new(&short_lived, 4).await.unwrap();
+    let lease = session.lease();
+    let guard = Mutex::new(&session, "l").lock().await.unwrap();
+    drop(session);
+
+    timeout(Duration::from_secs(6), guard.lost()).await.expect_err("the lock is still held");
+    assert!(guarded_put(&client, guard.is_owner()).await);
+    guard.unlock().await.unwrap();
+
+    let is_expired = async || client.lease_time_to_live(lease).await.unwrap().ttl == -1;
+    eventually("the lease to expire without a handle", is_expired).await;
+}
+
+#[tokio::test]
+async fn key_that_arrives_after_its_contender_has_left_is_removed() {
+    let (_dir, server, client) = serve("lock-late").await;
+    let request_timeout = Some(Duration::from_secs(3));
+    let config = Config { request_timeout, ..Config::new(client.endpoints()) };
+    let session = Session::new(&Client::new(&config).unwrap(), 600).await.unwrap();
+
+    server.pause();
+    let mutex = Mutex::new(&session, "l");
+    assert!(mutex.try_lock().await.unwrap_err().is_timeout());
+    // The contender's request started a moment after the caller's timeout did.
+    let has_timed_out = async || !config.failures.list().is_empty();
+    eventually("the request to time out", has_timed_out).await;
+    server.signal(Signal::CONT);
+
+    // Play the request that was sent to the frozen member, and that any member may still apply.
+    for _ in 0..2 {
+        client.send(api::recipes::enqueue_txn(b"l", session.lease(), None)).await.unwrap();
+        wait_for_queue_len(&client, "l", 0).await;
+    }
+
+    let guard = mutex.lock().await.unwrap();
+    client.send(api::recipes::enqueue_txn(b"l", session.lease(), None)).await.unwrap();
+    timeout(Duration::from_secs(1), guard.lost()).await.expect_err("a held key must stay");
 }
 
 #[tokio::test]
 async fn waiter_fails_when_its_session_ends() {
     let (_dir, _server, client) = serve("lock-expires").await;
-    let holder = Session::new(&client, 600).await.unwrap();
-    let waiter = Session::new(&client, 600).await.unwrap();
-    let held = Mutex::new(&holder, "l");
+    let (holder, waiter) = two_sessions(&client).await;
+    let _held = Mutex::new(&holder, "l").lock().await.unwrap();
+
     let wanted = Mutex::new(&waiter, "l");
-    let leader = Election::new(&holder, "e");
-    let rival = Election::new(&waiter, "e");
-
-    held.lock().await.unwrap();
-    leader.campaign("one".into()).await.unwrap();
-
-    let waits = async { tokio::join!(wanted.lock(), rival.campaign("two".into())) };
-    let ends = async {
+    let (waited, ()) = tokio::join!(wanted.lock(), async {
         wait_for_queue_len(&client, "l", 2).await;
-        wait_for_queue_len(&client, "e", 2).await;
         waiter.close().await.unwrap();
-        held.unlock().await.unwrap();
-        leader.resign().await.unwrap();
-    };
-    let (waited, ()) = tokio::join!(waits, ends);
-
-    assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
-    assert!(!guarded_put(&client, &wanted).await);
-    assert_eq!((queue_len(&client, "l").await, queue_len(&client, "e").await), (0, 0));
+    });
+    assert_eq!(waited.err(), Some(Error::SessionExpired));
 }
 
 #[tokio::test]
 async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
     let (_dir, _server, client) = serve("lock-deleted").await;
-    let holder = Session::new(&client, 600).await.unwrap();
-    let waiter = Session::new(&client, 600).await.unwrap();
-    let held = Mutex::new(&holder, "l");
+    let (holder, waiter) = two_sessions(&client).await;
+    let _held = Mutex::new(&holder, "l").lock().await.unwrap();
+    let _leader = Election::new(&holder, "e").campaign("one").await.unwrap();
     let wanted = Mutex::new(&waiter, "l");
-    let leader = Election::new(&holder, "e");
     let rival = Election::new(&waiter, "e");
 
-    held.lock().await.unwrap();
-    leader.campaign("one".into()).await.unwrap();
-
-    let waits = async { tokio::join!(wanted.lock(), rival.campaign("two".into())) };
     let recreate = async {
-        for (name, key) in [("l", wanted.key()), ("e", rival.key())] {
+        for name in ["l", "e"] {
+            let key = format!("{name}/{:x}", waiter.lease());
             wait_for_queue_len(&client, name, 2).await;
-            client
-                .send(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() })
-                .await
-                .unwrap();
-            client
-                .send(pb::PutRequest { key, lease: waiter.lease(), ..Default::default() })
-                .await
-                .unwrap();
+            client.delete(&key).await.unwrap();
+            client.put(&key, "").lease(waiter.lease()).await.unwrap();
         }
     };
-    let both = tokio::time::timeout(std::time::Duration::from_secs(120), async {
-        tokio::join!(waits, recreate)
-    });
-    let (waited, ()) = both.await.expect("the waiters fail while the lock is still held");
+    let all = async { tokio::join!(wanted.lock(), rival.campaign("two"), recreate) };
+    let (locked, elected, ()) = timeout(Duration::from_secs(120), all).await.unwrap();
 
-    assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
+    assert_eq!(locked.err(), Some(Error::SessionExpired));
+    assert_eq!(elected.err(), Some(Error::NotLeader));
     assert_eq!(
         (queue_len(&client, "l").await, queue_len(&client, "e").await),
         (2, 2),
@@ -131,35 +196,31 @@ async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
 }
 
 #[tokio::test]
-async fn only_leader_can_proclaim() {
+async fn deposed_leader_can_neither_proclaim_nor_depose_its_successor() {
     let (_dir, _server, client) = serve("proclaim").await;
-    let one = Session::new(&client, 600).await.unwrap();
-    let two = Session::new(&client, 600).await.unwrap();
-    let first = Election::new(&one, "e");
-    let second = Election::new(&two, "e");
-
-    assert_eq!(Election::leader(&client, "e").await, Err(Error::NoLeader));
-    assert_eq!(first.proclaim("early".into()).await, Err(Error::NotLeader));
-
-    first.campaign("one".into()).await.unwrap();
-    first.proclaim("uno".into()).await.unwrap();
-    let leader = Election::leader(&client, "e").await.unwrap();
-    assert_eq!((leader.key, &*leader.value), (first.key(), &b"uno"[..]));
-
-    let campaign = second.campaign("two".into());
-    let resign = async {
-        wait_for_queue_len(&client, "e", 2).await;
-        assert_eq!(second.proclaim("early".into()).await, Err(Error::NotLeader));
-        first.resign().await.unwrap();
+    let session = Session::new(&client, 600).await.unwrap();
+    let election = Election::new(&session, "e");
+    let mut observations = Election::observe(&client, "e");
+    let mut observe = async || {
+        let observation = observations.try_next().await.unwrap().unwrap();
+        observation.leader.map(|leader| leader.value)
     };
-    let (elected, ()) = tokio::join!(campaign, resign);
-    elected.unwrap();
+    assert_eq!(observe().await, None);
 
-    assert_eq!(first.proclaim("late".into()).await, Err(Error::NotLeader));
-    assert_eq!(Election::leader(&client, "e").await.unwrap().value, "two");
+    let old = election.campaign("one").await.unwrap();
+    old.proclaim("uno").await.unwrap();
+    assert_eq!(observe().await.unwrap(), "one");
+    assert_eq!(observe().await.unwrap(), "uno");
 
-    two.close().await.unwrap();
-    assert_eq!(second.proclaim("gone".into()).await, Err(Error::NotLeader));
+    client.delete(old.key()).await.unwrap();
+    old.lost().await;
+    assert_eq!(observe().await, None);
+
+    let new = election.campaign("two").await.unwrap();
+    assert_eq!(old.proclaim("late").await, Err(Error::NotLeader));
+    old.resign().await.unwrap();
+    assert!(guarded_put(&client, new.is_leader()).await);
+    assert_eq!(observe().await.unwrap(), "two");
 }
 
 /// A waiter's watch resumes from an old revision after a reconnect. The waiter must keep its queue
@@ -169,9 +230,8 @@ async fn waiter_survives_compaction_and_restart() {
     let (_dir, server, client) = serve("lock-compacted").await;
     let holder = Session::new(&client, 600).await.unwrap();
     let waiter = Session::new(&client, 600).await.unwrap();
-    let held = Mutex::new(&holder, "l");
+    let held = Mutex::new(&holder, "l").lock().await.unwrap();
     let wanted = Mutex::new(&waiter, "l");
-    held.lock().await.unwrap();
 
     let disrupt = async {
         wait_for_queue_len(&client, "l", 2).await;
@@ -202,20 +262,18 @@ async fn namespaces_isolate_locks_ranges_and_watches() {
     let blue = client.namespaced("teams/").namespaced("blue/");
     let one = Session::new(&red, 600).await.unwrap();
     let two = Session::new(&blue, 600).await.unwrap();
-    let first = Mutex::new(&one, "l");
-    let second = Mutex::new(&two, "l");
+    let first = Mutex::new(&one, "l").try_lock().await.unwrap().unwrap();
+    let second = Mutex::new(&two, "l").try_lock().await.unwrap().unwrap();
 
-    assert!(
-        first.try_lock().await.unwrap().is_some() && second.try_lock().await.unwrap().is_some()
-    );
-    assert!(guarded_put(&red, &first).await && guarded_put(&blue, &second).await);
+    assert!(guarded_put(&red, first.is_owner()).await);
+    assert!(guarded_put(&blue, second.is_owner()).await);
     assert_eq!(
         (queue_len(&client, "red/l").await, queue_len(&client, "teams/blue/l").await),
         (1, 1)
     );
 
     let attached = pb::LeaseTimeToLiveRequest { id: two.lease(), keys: true };
-    assert_eq!(blue.send(attached).await.unwrap().keys, [second.key()]);
+    assert_eq!(blue.send(attached).await.unwrap().keys, [second.key().clone()]);
 
     let everything =
         pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
@@ -224,7 +282,7 @@ async fn namespaces_isolate_locks_ranges_and_watches() {
     while let Some(chunk) = chunks.next().await.unwrap() {
         keys.extend(chunk.range_response.into_iter().flat_map(|chunk| chunk.kvs).map(|kv| kv.key));
     }
-    assert_eq!(keys, [second.key(), "mark".into()]);
+    assert_eq!(keys, [second.key().clone(), "mark".into()]);
 
     let mut watch = blue.watch_with(pb::WatchCreateRequest {
         range_end: "\0".into(),
@@ -233,7 +291,7 @@ async fn namespaces_isolate_locks_ranges_and_watches() {
     });
     let mut seen = Vec::new();
     while seen.len() < keys.len() {
-        let response = watch.next().await.unwrap().expect("watch is open");
+        let response = watch.message().await.unwrap().expect("watch is open");
         seen.extend(response.events.into_iter().flat_map(|event| event.kv).map(|kv| kv.key));
     }
     assert_eq!(seen, keys);

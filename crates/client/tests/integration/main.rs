@@ -1,5 +1,8 @@
 //! Integration tests of the client library.
 
+mod bad_member;
+mod cancellation;
+mod configuration;
 mod connect_errors;
 mod fake;
 mod interruptions;
@@ -7,4 +10,6 @@ mod leasing;
 mod locks;
 mod mirror_and_snapshot;
 mod retries;
+mod support;
 mod transactions;
+mod watches;

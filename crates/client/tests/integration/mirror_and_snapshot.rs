@@ -39,7 +39,7 @@ async fn run_mirror(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> K
     let mut changes = mirror.changes();
     let mut at = mirror.revision();
     while at < last {
-        let response = changes.next().await.expect("a watch").expect("watch is open");
+        let response = changes.message().await.expect("a watch").expect("watch is open");
         for event in response.events {
             let is_put = event.r#type() == EventType::Put;
             let kv = event.kv.expect("an event has a key");
@@ -98,7 +98,7 @@ async fn mirror_includes_changes_during_initial_copy() {
 
     let mut changes = client.mirror_from("m/", from).changes();
     let events = loop {
-        let response = changes.next().await.expect("a watch").expect("watch is open");
+        let response = changes.message().await.expect("a watch").expect("watch is open");
         if !response.events.is_empty() {
             break response.events;
         }

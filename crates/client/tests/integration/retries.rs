@@ -231,5 +231,5 @@ async fn leasing_join_ends_at_the_deadline() {
     let client = fake.client().await.with_timeout(Duration::from_millis(50));
 
     let joined = oxetcd_client::Leasing::join(&client, "owners/", 60, Default::default()).await;
-    assert_eq!(joined.err(), Some(Error::DeadlineExceeded));
+    assert!(joined.unwrap_err().is_timeout());
 }

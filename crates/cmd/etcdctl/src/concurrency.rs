@@ -8,7 +8,8 @@ use crate::output::Output;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use cli::{Call, Exit, Flag, Kind, eprint_line};
-use client::{Election, Mutex, Session};
+use client::{Election, Mutex, MutexGuard, Observation, Session};
+use futures_util::TryStreamExt as _;
 
 use std::ffi::OsStr;
 use std::io;
@@ -28,6 +29,7 @@ pub static ELECT_FLAGS: &[Flag] = &[Flag::switch("listen", "observation mode").s
 const ELECTION_TTL: i64 = 60;
 
 const EXPIRED: &str = "session expired";
+const ELECTION_EXPIRED: &str = "elect: session expired";
 
 /// Listens for SIGINT and SIGTERM.
 pub struct Signals {
@@ -85,23 +87,21 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
         let mut signals = Signals::listen()?;
 
         let mutex = Mutex::new(&session, &name);
-        let revision = tokio::select! {
-            revision = mutex.lock() => revision.map_err(rpc_error),
+        let locked = tokio::select! {
+            biased;
+            () = session.expired() => return Err(Exit::error(EXPIRED)),
+            guard = mutex.lock() => guard.map_err(rpc_error),
             () = signals.recv() => Err(Exit::error("context canceled")),
-            () = session.until_expired() => return Err(Exit::error(EXPIRED)),
         };
 
         // Hold the lock while the command runs, or until a signal arrives if there is no command.
-        let outcome = match (revision, command.split_first()) {
+        let outcome = match (locked, command.split_first()) {
             (Err(exit), _) => Err(exit),
-            (Ok(revision), Some((program, arguments))) => {
-                let command = locked_command(&mutex, revision, program, arguments);
-                run_locked(&ctl, &session, &mutex, program, command).await
+            (Ok(guard), Some((program, arguments))) => {
+                let command = locked_command(&guard, program, arguments);
+                run_locked(&ctl, guard, program, command).await
             }
-            (Ok(_), None) => tokio::select! {
-                outcome = hold(&ctl, &mutex, &mut signals) => outcome,
-                () = session.until_expired() => return Err(Exit::error(EXPIRED)),
-            },
+            (Ok(guard), None) => hold_lock(&ctl, guard, &mut signals).await,
         };
 
         // Closing the session revokes its lease. Ignore a failure, because the lease then expires
@@ -111,29 +111,33 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
     })
 }
 
-async fn hold(ctl: &Ctl, mutex: &Mutex<'_>, signals: &mut Signals) -> Result<(), Exit> {
-    let request = pb::RangeRequest { key: mutex.key(), ..Default::default() };
-    let response = ctl.client.send(request).await.map_err(rpc_error)?;
+async fn hold_lock(ctl: &Ctl, guard: MutexGuard, signals: &mut Signals) -> Result<(), Exit> {
+    tokio::select! {
+        held = hold(ctl, guard.key(), signals, "lock lost on init") => held?,
+        () = guard.lost() => return Err(Exit::error(EXPIRED)),
+    }
+    ctl.with_timeout(guard.unlock()).await.map_err(rpc_error)
+}
+
+/// Prints the key of a lock or leadership, and waits for a signal. Fails with `if_lost` if the key
+/// is already gone.
+async fn hold(ctl: &Ctl, key: &Bytes, signals: &mut Signals, if_lost: &str) -> Result<(), Exit> {
+    let response = ctl.client.get(key).await.map_err(rpc_error)?;
     if response.kvs.is_empty() {
-        return Err(Exit::error("lock lost on init"));
+        return Err(Exit::error(if_lost));
     }
     ctl.display.print(Output::Get(&response))?;
 
     signals.recv().await;
-    mutex.unlock().await.map_err(rpc_error)
+    Ok(())
 }
 
-fn locked_command(
-    mutex: &Mutex<'_>,
-    revision: i64,
-    program: &[u8],
-    arguments: &[Vec<u8>],
-) -> Command {
+fn locked_command(guard: &MutexGuard, program: &[u8], arguments: &[Vec<u8>]) -> Command {
     let mut command = Command::new(OsStr::from_bytes(program));
     command
         .args(arguments.iter().map(|arg| OsStr::from_bytes(arg)))
-        .env("ETCD_LOCK_KEY", OsStr::from_bytes(&mutex.key()))
-        .env("ETCD_LOCK_REV", revision.to_string())
+        .env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()))
+        .env("ETCD_LOCK_REV", guard.acquired_revision().to_string())
         .stdin(Stdio::null());
     command
 }
@@ -142,8 +146,7 @@ fn locked_command(
 /// its work half done. The command's failure takes precedence over an unlock failure.
 async fn run_locked(
     ctl: &Ctl,
-    session: &Session,
-    mutex: &Mutex<'_>,
+    guard: MutexGuard,
     program: &[u8],
     mut command: Command,
 ) -> Result<(), Exit> {
@@ -151,14 +154,14 @@ async fn run_locked(
         let mut running = pin!(command.status());
         tokio::select! {
             status = &mut running => status,
-            () = session.until_expired() => {
+            () = guard.lost() => {
                 eprint_line(format!("Warning: {EXPIRED}: another client may hold the lock now; waiting for the command to exit"));
                 running.await
             }
         }
     };
 
-    let unlocked = ctl.with_timeout(mutex.unlock()).await;
+    let unlocked = ctl.with_timeout(guard.unlock()).await;
 
     let code = match &status {
         Ok(status) => status.code().map_or(255, |code| u8::try_from(code).unwrap_or(255)),
@@ -233,20 +236,24 @@ pub fn elect(call: &mut Call) -> Result<(), Exit> {
 }
 
 fn observe(ctl: &Ctl, name: &str) -> Result<(), Exit> {
-    let mut print_result = Ok(());
     ctl.block_on(async {
         let mut signals = Signals::listen()?;
-        let watching = Election::observe(&ctl.client, name, |response| {
-            print_result = ctl.display.print(Output::Get(&response));
-            print_result.is_ok()
-        });
+        let mut observations = Election::observe(&ctl.client, name);
 
-        tokio::select! {
-            outcome = watching => outcome.map_err(rpc_error),
-            () = signals.recv() => Ok(()),
+        loop {
+            let observation = tokio::select! {
+                observation = observations.try_next() => observation.map_err(rpc_error)?,
+                () = signals.recv() => None,
+            };
+            let Some(Observation { leader, header }) = observation else { return Ok(()) };
+
+            // Go's etcdctl prints nothing while there is no leader.
+            let Some(leader) = leader else { continue };
+            let response =
+                pb::RangeResponse { header: Some(header), kvs: vec![leader], ..Default::default() };
+            ctl.display.print(Output::Get(&response))?;
         }
-    })?;
-    print_result
+    })
 }
 
 fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
@@ -256,8 +263,9 @@ fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
 
         let election = Election::new(&session, name);
         let outcome = tokio::select! {
+            biased;
+            () = session.expired() => return Err(Exit::error(ELECTION_EXPIRED)),
             outcome = lead(ctl, &election, proposal, &mut signals) => outcome,
-            () = session.until_expired() => return Err(Exit::error("elect: session expired")),
         };
 
         // Closing the session revokes its lease. Ignore a failure, because the lease then expires
@@ -269,22 +277,18 @@ fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
 
 async fn lead(
     ctl: &Ctl,
-    election: &Election<'_>,
+    election: &Election,
     proposal: Bytes,
     signals: &mut Signals,
 ) -> Result<(), Exit> {
-    tokio::select! {
-        outcome = election.campaign(proposal) => outcome.map_err(rpc_error)?,
+    let leader = tokio::select! {
+        leader = election.campaign(proposal) => leader.map_err(rpc_error)?,
         () = signals.recv() => return Err(Exit::error("context canceled")),
-    }
+    };
 
-    let request = pb::RangeRequest { key: election.key(), ..Default::default() };
-    let response = ctl.client.send(request).await.map_err(rpc_error)?;
-    if response.kvs.is_empty() {
-        return Err(rpc_error(client::Error::NotLeader));
+    tokio::select! {
+        held = hold(ctl, leader.key(), signals, "election: not leader") => held?,
+        () = leader.lost() => return Err(Exit::error(ELECTION_EXPIRED)),
     }
-    ctl.display.print(Output::Get(&response))?;
-
-    signals.recv().await;
-    election.resign().await.map_err(rpc_error)
+    ctl.with_timeout(leader.resign()).await.map_err(rpc_error)
 }

@@ -206,9 +206,7 @@ impl Ctl {
     fn set_up_lenient(call: &mut Call, logger: Option<&'static str>) -> Result<Ctl, Exit> {
         Ctl::set_up(call, logger, |config| async move {
             match Client::connect(config.clone()).await {
-                Err(e) if e == Error::DeadlineExceeded || e.is(&api::Error::NoLeader) => {
-                    Client::new(&config)
-                }
+                Err(e) if e.is_timeout() || e.is(&api::Error::NoLeader) => Client::new(&config),
                 outcome => outcome,
             }
         })
@@ -370,7 +368,7 @@ impl Ctl {
         &self,
         future: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        tokio::time::timeout(self.timeout, future).await.unwrap_or(Err(Error::DeadlineExceeded))
+        tokio::time::timeout(self.timeout, future).await.unwrap_or(Err(Error::TIMED_OUT))
     }
 
     /// Returns a client that has a deadline only if the user set `--command-timeout`.
@@ -526,7 +524,7 @@ fn base_config(
         send_bytes_max,
         recv_bytes_max,
         observer: logger.map(log::attempt_observer),
-        ..Config::default()
+        ..Config::like_clientv3()
     })
 }
 

@@ -99,9 +99,14 @@ pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
         return ctl.display.print(Output::KeepAlive(&response));
     }
 
-    let mut renewals = ctl.client.keep_alive(id);
-    while let Some(response) = ctl.block_on(renewals.next()).map_err(rpc_error)? {
-        ctl.display.print(Output::KeepAlive(&response))?;
+    match ctl.block_on(ctl.client.keep_alive(id)) {
+        Ok(mut renewals) => {
+            while let Some(response) = ctl.block_on(renewals.next()).map_err(rpc_error)? {
+                ctl.display.print(Output::KeepAlive(&response))?;
+            }
+        }
+        Err(e) if e.is(&api::Error::LeaseNotFound) => {}
+        Err(e) => return Err(rpc_error(e)),
     }
 
     if let Format::Simple = ctl.display.format {

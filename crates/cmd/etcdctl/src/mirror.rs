@@ -241,7 +241,7 @@ impl Mirror<'_> {
 
     /// Applies watch events to the destination as they arrive.
     async fn follow(&self, mut watch: Watch) -> Result<(), Exit> {
-        while let Some(response) = watch.next().await.map_err(rpc_error)? {
+        while let Some(response) = watch.message().await.map_err(rpc_error)? {
             if response.compact_revision != 0 {
                 return Err(Exit::error(api::Error::Compacted.message()));
             }

@@ -339,7 +339,7 @@ impl Recovery<'_> {
         let mut respondents = Vec::new();
         let error = self.assess_each(endpoints, &mut respondents)?;
         let Some(first) = respondents.first() else {
-            return Err(rpc_error(error.unwrap_or(Error::DeadlineExceeded)));
+            return Err(rpc_error(error.unwrap_or(Error::TIMED_OUT)));
         };
 
         let is_new = |member: &Member| respondents.iter().all(|r| r.member_id() != member.id);

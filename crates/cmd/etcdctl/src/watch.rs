@@ -120,9 +120,9 @@ async fn follow(
 ) -> Result<(), Exit> {
     loop {
         let response = tokio::select! {
-            response = watch.next() => response,
+            response = watch.message() => response,
             Some(()) = progress_requested(&mut progress) => {
-                watch.request_progress().await;
+                watch.request_progress();
                 continue;
             }
         };

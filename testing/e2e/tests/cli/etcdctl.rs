@@ -1304,6 +1304,25 @@ fn lock_waits_for_child_and_propagates_exit_code() {
 }
 
 #[test]
+fn holder_without_a_command_exits_when_its_key_is_deleted() {
+    let dir = TempDir::new("deleted-holder");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let endpoint = format!("--endpoints={}", server.client_address());
+
+    for line in ["lock --ttl=600 name", "elect name value"] {
+        let mut command = Command::new(our_etcdctl());
+        command.arg(&endpoint).args(split_args(line));
+        let holder = Program::start(line, command);
+        holder.expect_prefix("name/");
+
+        let delete = split_args(&format!("{endpoint} del --prefix name/"));
+        assert_eq!(run_tool(&our_etcdctl(), dir.path(), &[], &delete, b"").code, Some(0));
+        holder.expect_stderr("session expired");
+        assert_eq!(holder.wait_for_exit().code(), Some(1));
+    }
+}
+
+#[test]
 fn etcd_client_debug_sets_client_log_level() {
     oxetcd_e2e::long_test!();
     let Some(mut both) = Comparison::new("client-debug") else { return };

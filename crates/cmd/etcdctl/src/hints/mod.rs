@@ -300,9 +300,7 @@ async fn status(
         let client = Client::connect(config).await?;
         client.send(pb::StatusRequest {}).await
     };
-    tokio::time::timeout(PROBE_TIMEOUT, request)
-        .await
-        .unwrap_or(Err(client::Error::DeadlineExceeded))
+    tokio::time::timeout(PROBE_TIMEOUT, request).await.unwrap_or(Err(client::Error::TIMED_OUT))
 }
 
 /// Returns the hint for an endpoint, or `None` if etcd's error message is sufficient.

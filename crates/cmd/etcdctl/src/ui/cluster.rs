@@ -169,7 +169,8 @@ fn select_endpoints(console: &Console, ranks: &[Option<bool>], fallbacks: &[Memb
     candidates.retain(|(_, rank)| *rank == best);
 
     let endpoints = Vec::from_iter(candidates.into_iter().map(|(endpoint, _)| endpoint.clone()));
-    console.client.set_endpoints(&endpoints);
+    // If there is no candidate, the previous endpoints remain.
+    let _ = console.client.set_endpoints(&endpoints);
     console.is_leaderless.store(best == Some(false), Ordering::Relaxed);
 }
 

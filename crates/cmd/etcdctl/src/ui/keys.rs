@@ -286,17 +286,11 @@ async fn last_deletion(client: &Client, key: &[u8], end: i64) -> Result<Deletion
 }
 
 /// Returns the next response of `watch`, and fails if it ends other than by a compaction. It
-/// requests progress repeatedly, because the server ignores that while the watch is catching up.
+/// requests progress whenever the watch is idle.
 async fn next_response(watch: &mut client::Watch) -> Result<WatchResponse, client::Error> {
     loop {
-        // A timeout would abandon an attempt to connect.
-        let received = if watch.is_connected() {
-            tokio::time::timeout(PROGRESS_INTERVAL, watch.next()).await
-        } else {
-            Ok(watch.next().await)
-        };
-        let Ok(response) = received else {
-            watch.request_progress().await;
+        let Ok(response) = tokio::time::timeout(PROGRESS_INTERVAL, watch.message()).await else {
+            watch.request_progress();
             continue;
         };
 
@@ -317,16 +311,22 @@ pub async fn watch(
     key: &[u8],
     is_prefix: bool,
 ) -> Result<BoxStream<'static, Value>, Failure> {
-    let mut feed = Feed::new(console.client.with_leader_required(), key, is_prefix);
-    let Ok(created) = tokio::time::timeout(console.ctl.timeout(), feed.next_events()).await else {
+    let mut request = WatchCreateRequest { key: key.to_vec().into(), ..Default::default() };
+    if is_prefix {
+        request.range_end = prefix_end(key);
+    }
+
+    let mut watch = console.client.with_leader_required().watch_with(request);
+    let Ok(created) = tokio::time::timeout(console.ctl.timeout(), next_events(&mut watch)).await
+    else {
         return Err(Failure(StatusCode::BAD_GATEWAY, "No member has confirmed the watch.".into()));
     };
     created?;
 
-    let updates = stream::unfold(Some(feed), |feed| async move {
-        let mut feed = feed?;
-        match next_update(&mut feed).await {
-            Ok(update) => Some((update, Some(feed))),
+    let updates = stream::unfold(Some(watch), |watch| async move {
+        let mut watch = watch?;
+        match next_update(&mut watch).await {
+            Ok(update) => Some((update, Some(watch))),
             Err(e) => Some((json!({"error": e.to_string()}), None)),
         }
     });
@@ -335,73 +335,22 @@ pub async fn watch(
     Ok(stream::iter([empty_update]).chain(updates).boxed())
 }
 
-/// A watch that receives progress notifications for as long as its member responds.
-///
-/// After a reconnect, a plain watch resumes at the next revision. Servers report no progress until
-/// that revision exists, so this one starts again a revision earlier and drops the repeated events.
-struct Feed {
-    client: Client,
-    request: WatchCreateRequest,
-    watch: client::Watch,
-    /// Whether a server has confirmed `watch`, so that another confirmation means a reconnect.
-    is_created: bool,
-    /// The revision up to which all events have been returned, or 0 before the first response.
-    revision: i64,
+/// Returns the events of the next response, if any. Dropping the future loses none.
+async fn next_events(watch: &mut client::Watch) -> Result<Vec<Event>, client::Error> {
+    let response = next_response(watch).await?;
+    if response.compact_revision > 0 {
+        return Err(client::Error::from_server_error(&api::Error::Compacted));
+    }
+    Ok(response.events)
 }
 
-impl Feed {
-    fn new(client: Client, key: &[u8], is_prefix: bool) -> Feed {
-        let mut request = WatchCreateRequest { key: key.to_vec().into(), ..Default::default() };
-        if is_prefix {
-            request.range_end = prefix_end(key);
-        }
-
-        let watch = client.watch_with(request.clone());
-        Feed { client, request, watch, is_created: false, revision: 0 }
-    }
-
-    /// Returns the new events of the next response, if any. Dropping the future loses none.
-    async fn next_events(&mut self) -> Result<Vec<Event>, client::Error> {
-        let response = next_response(&mut self.watch).await?;
-        if response.compact_revision > 0 {
-            return Err(client::Error::from_server_error(&api::Error::Compacted));
-        }
-        if response.created {
-            self.on_created(response.revision());
-            return Ok(Vec::new());
-        }
-
-        let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let reached = response.events.last().map_or(response.revision(), revision);
-
-        let mut events = response.events;
-        events.retain(|event| revision(event) > self.revision);
-        self.revision = self.revision.max(reached);
-        Ok(events)
-    }
-
-    fn on_created(&mut self, server_revision: i64) {
-        if self.revision == 0 {
-            self.revision = server_revision;
-        }
-
-        if self.is_created && server_revision <= self.revision {
-            self.request.start_revision = self.revision;
-            self.watch = self.client.watch_with(self.request.clone());
-            self.is_created = false;
-        } else {
-            self.is_created = true;
-        }
-    }
-}
-
-async fn next_update(feed: &mut Feed) -> Result<Value, client::Error> {
-    let mut events = feed.next_events().await?;
+async fn next_update(watch: &mut client::Watch) -> Result<Value, client::Error> {
+    let mut events = next_events(watch).await?;
     let mut count = events.len();
 
     let deadline = tokio::time::Instant::now() + WATCH_INTERVAL;
     while tokio::time::Instant::now() < deadline
-        && let Ok(more) = tokio::time::timeout_at(deadline, feed.next_events()).await
+        && let Ok(more) = tokio::time::timeout_at(deadline, next_events(watch)).await
     {
         let more = more?;
         count += more.len();

@@ -169,7 +169,7 @@ impl Registration {
                         .with("lease-ttl", self.ttl)
                         .log();
 
-                    session.until_expired().await;
+                    session.expired().await;
                     let text = "session expired; possible network partition or server restart";
                     LogRecord::new(Level::Warn, text).log();
                     LogRecord::new(Level::Warn, "creating a new session to rejoin").log();

@@ -278,7 +278,7 @@ pub fn listener_tls(flags: &Parsed) -> tls::Settings {
 
 /// Returns the keepalive and message size settings for connections to members.
 pub fn cluster_connections(flags: &Parsed) -> Config {
-    let defaults = Config::default();
+    let defaults = Config::like_clientv3();
     let positive = |name: &str| usize::try_from(flags.int(name)).ok().filter(|bytes| *bytes > 0);
 
     Config {

@@ -371,7 +371,7 @@ async fn self_client(
         endpoints: vec![address.to_owned()],
         tls: listener_tls.clone(),
         dial_timeout: DIAL_TIMEOUT,
-        ..Config::default()
+        ..Config::like_clientv3()
     };
     let client = connect(config).await?;
 

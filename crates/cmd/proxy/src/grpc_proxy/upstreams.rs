@@ -80,7 +80,8 @@ impl Upstreams {
 
     pub fn set_endpoints(&self, endpoints: &[String]) {
         for client in self.private.iter().chain([&self.light, &self.overflow]) {
-            client.set_endpoints(endpoints);
+            // The proxy accepts any endpoint, and keeps its list if the new one is empty.
+            let _ = client.set_endpoints(endpoints);
         }
     }
 

@@ -82,7 +82,7 @@ impl HttpService {
 
         let request = pb::WatchCreateRequest { key: Bytes::from_static(KEY), ..Default::default() };
         let mut watch = self_client.watch_with(request);
-        match tokio::time::timeout(WATCH_TIMEOUT, watch.next()).await {
+        match tokio::time::timeout(WATCH_TIMEOUT, watch.message()).await {
             Ok(_) => None,
             Err(_) => Some("WATCH TIMEOUT".into()),
         }

@@ -90,7 +90,7 @@ fn client_config(config: &Config) -> client::Config {
     };
     let has_credentials = !name.is_empty() && !password.is_empty();
 
-    let default = client::Config::default();
+    let default = client::Config::like_clientv3();
     let positive_or = |bytes: i64, default| {
         usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(default)
     };
@@ -256,7 +256,7 @@ impl Discovery {
 
         while registry.members.len() < size {
             let ended = || Error::WatchCanceled("the discovery service closed the watch".into());
-            let response = watch.next().await?.ok_or_else(ended)?;
+            let response = watch.message().await?.ok_or_else(ended)?;
 
             let puts = response.events.iter().filter(|event| event.r#type() == EventType::Put);
             for kv in puts.filter_map(|event| event.kv.as_ref()) {

@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 const UPSTREAM_WATCH_BYTES: usize = 12 << 10;
 
 /// The parameters that must match for watchers to share an upstream watch.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub struct WatchKey {
     pub key: Bytes,
     pub end: Bytes,
@@ -30,6 +30,8 @@ pub struct WatchKey {
     /// because the cluster checks and revokes access only for the token that created it.
     pub token: Option<String>,
 }
+
+api::debug_without_secrets!(WatchKey { key, end, prev_kv, filters, leader_required });
 
 /// A watch created by a proxy client.
 #[derive(Clone, Debug)]
@@ -536,12 +538,10 @@ impl Pump {
     async fn deliver_from(&self, start_revision: i64) -> Result<(), Error> {
         let mut watch = self.watches.watch(&self.hub.range, start_revision, self.admission.clone());
         loop {
-            // Repeated progress requests would otherwise interrupt every attempt to reconnect.
-            let is_connected = watch.is_connected();
             let response = tokio::select! {
-                response = watch.next() => response?,
-                () = self.progress_request.notified(), if is_connected => {
-                    watch.request_progress().await;
+                response = watch.message() => response?,
+                () = self.progress_request.notified() => {
+                    watch.request_progress();
                     continue;
                 }
             };

@@ -1,0 +1,433 @@
+//! One attempt to acquire a lock or a leadership, from joining its queue to leaving it.
+//!
+//! A task sends all requests, so the caller can drop its future or its guard at any time. The task
+//! notices that, and deletes the key. The next contender with the same key waits for that in the
+//! [`LocalQueue`].
+//!
+//! A request without a response can still be applied much later. [`api::recipes`] explains why a
+//! late deletion is harmless. A late enqueue, however, would create a key that has no owner and
+//! blocks all other contenders. After such a request, a *sweeper* task therefore watches the key
+//! for the rest of the session, and deletes it whenever no contender uses it.
+
+use super::local_queue::{Claim, LocalQueue, Permit};
+use super::session::Session;
+use super::{RETRY_DELAY, wait_for_deletion, wait_for_event};
+use crate::call::{Call, Method};
+use crate::client::Client;
+use crate::error::Error;
+use crate::lease::Expiry;
+use crate::methods::Rpc as _;
+use api::pb::etcdserverpb as pb;
+use api::recipes::{self, Contender, QueueStatus, Release, revision_of};
+use bytes::Bytes;
+use pb::request_op::Request as Op;
+use pb::response_op::Response as OpResponse;
+use pb::watch_create_request::FilterType;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+use tokio::time::sleep;
+
+/// Time for which the tasks continue after the lease may have expired. A new raft leader extends
+/// all leases, so after an outage the key may still exist.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// Delay before a request is repeated after an error that may be permanent.
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
+/// Maximum time for which the failure of an attempt is held back until its key has been deleted.
+const LEAVE_WAIT: Duration = Duration::from_secs(1);
+
+/// What a contender does if another one is ahead of it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum IfTaken {
+    Wait,
+    GiveUp,
+}
+
+/// Why an attempt has not won.
+pub enum Refusal {
+    /// Another contender is ahead, and this one was told to give up.
+    Taken,
+    /// The key was deleted while it waited.
+    Removed,
+    Failed(Error),
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Refusal {
+        let is_expired = error.is(&api::Error::LeaseNotFound);
+        Refusal::Failed(if is_expired { Error::SessionExpired } else { error })
+    }
+}
+
+/// The revisions of an attempt that has won.
+#[derive(Clone, Copy, Debug)]
+pub struct Grant {
+    pub create_revision: i64,
+    /// A revision at which the key was the oldest.
+    pub held_revision: i64,
+}
+
+/// The result of the key's deletion, or `None` while it is held.
+type Released = Option<Result<(), Error>>;
+
+/// A lock or leadership that is held. Dropping it makes the task release the key.
+#[derive(Debug)]
+pub struct Hold {
+    pub session: Session,
+    pub key: Bytes,
+    pub grant: Grant,
+    released: watch::Receiver<Released>,
+    _claim: Claim,
+    /// The task releases the key when this is dropped.
+    _interest: oneshot::Sender<()>,
+}
+
+impl Hold {
+    /// Contends for the lock or election `name`. An election has a `value`.
+    pub async fn acquire(
+        session: &Session,
+        name: &Bytes,
+        value: Option<Bytes>,
+        if_taken: IfTaken,
+    ) -> Result<Hold, Refusal> {
+        tokio::select! {
+            biased;
+            () = session.expired() => Err(Refusal::Failed(Error::SessionExpired)),
+            outcome = Hold::contend(session, name, value, if_taken) => outcome,
+        }
+    }
+
+    async fn contend(
+        session: &Session,
+        name: &Bytes,
+        value: Option<Bytes>,
+        if_taken: IfTaken,
+    ) -> Result<Hold, Refusal> {
+        let key = recipes::session_key(name, session.lease());
+        let queue = LocalQueue::of(session, &key);
+
+        let (claim, is_taken) = queue.claim();
+        if is_taken && if_taken == IfTaken::GiveUp {
+            return Err(Refusal::Taken);
+        }
+        let permit = queue.permit().await;
+
+        // The task has no clone of the session, because it must not keep the lease alive.
+        let slot = Slot {
+            client: session.client.clone(),
+            expiry: session.renewals.expiry.clone(),
+            queue,
+            lease: session.lease(),
+            name: name.clone(),
+            key: key.clone(),
+        };
+        let (outcome_sender, outcome) = oneshot::channel();
+        let (released_sender, released) = watch::channel(None);
+        let (interest, caller_left) = oneshot::channel();
+        let task = Task {
+            slot,
+            value,
+            if_taken,
+            released: released_sender,
+            _claim: claim.clone(),
+            _permit: permit,
+        };
+        tokio::spawn(task.run(outcome_sender, caller_left));
+
+        // The task ends without an outcome only after the session has.
+        let grant = outcome.await.unwrap_or(Err(Refusal::Failed(Error::SessionExpired)))?;
+        let session = session.clone();
+        Ok(Hold { session, key, grant, released, _claim: claim, _interest: interest })
+    }
+
+    pub fn is_owner(&self) -> pb::Compare {
+        recipes::created_at(&self.key, self.grant.create_revision)
+    }
+
+    /// Completes when the key has been deleted or the session has ended.
+    pub async fn lost(&self) {
+        let mut released = self.released.clone();
+        tokio::select! {
+            () = self.session.expired() => {}
+            _ = released.wait_for(Option::is_some) => {}
+        }
+    }
+
+    /// Makes the task release the key, and waits for at most one request timeout until it has.
+    pub async fn release(self) -> Result<(), Error> {
+        let session = self.session.clone();
+        let mut released = self.released.clone();
+        drop(self);
+
+        let result = async {
+            let result = released.wait_for(Option::is_some).await.ok();
+            result.and_then(|result| result.clone()).unwrap_or(Err(Error::SessionExpired))
+        };
+        session.client.for_one_request().until_deadline(result).await
+    }
+}
+
+/// A session's key in one lock or election, and what is needed to change it.
+#[derive(Clone)]
+struct Slot {
+    client: Client,
+    expiry: Expiry,
+    queue: Arc<LocalQueue>,
+    lease: i64,
+    name: Bytes,
+    key: Bytes,
+}
+
+struct Task {
+    slot: Slot,
+    value: Option<Bytes>,
+    if_taken: IfTaken,
+    released: watch::Sender<Released>,
+    _claim: Claim,
+    _permit: Permit,
+}
+
+type Outcome = Result<Grant, Refusal>;
+
+impl Task {
+    async fn run(self, outcome: oneshot::Sender<Outcome>, caller_left: oneshot::Receiver<()>) {
+        self.slot.while_lease_may_exist(self.contend(outcome, caller_left)).await;
+    }
+
+    async fn contend(
+        &self,
+        outcome: oneshot::Sender<Outcome>,
+        mut caller_left: oneshot::Receiver<()>,
+    ) {
+        // Each request runs to its end, because abandoning it would leave its outcome unknown.
+        let contender = loop {
+            if outcome.is_closed() {
+                return;
+            }
+            match self.enqueue().await {
+                Ok(contender) => break contender,
+                Err(e) if e.is_transient() && self.if_taken == IfTaken::Wait => {
+                    sleep(RETRY_DELAY).await;
+                }
+                Err(e) => {
+                    let _ = outcome.send(Err(e.into()));
+                    return;
+                }
+            }
+        };
+
+        let waited = tokio::select! {
+            waited = self.wait_until_first(&contender) => waited,
+            _ = &mut caller_left => return self.leave(&contender).await,
+        };
+        match waited {
+            Ok(grant) => {
+                let _ = outcome.send(Ok(grant));
+                tokio::select! {
+                    _ = caller_left => self.leave(&contender).await,
+                    () = self.until_deleted(&contender, grant.held_revision) => {
+                        self.released.send_replace(Some(Ok(())));
+                    }
+                }
+            }
+            Err(refusal) => {
+                // Respond after the key is gone, if that is quick, because the caller may exit.
+                let mut released = self.released.subscribe();
+                let respond = async {
+                    let _ = tokio::time::timeout(LEAVE_WAIT, released.changed()).await;
+                    let _ = outcome.send(Err(refusal));
+                };
+                tokio::join!(self.leave(&contender), respond);
+            }
+        }
+    }
+
+    /// Joins the queue, or takes over the position of a key that already exists.
+    async fn enqueue(&self) -> Result<Contender, Error> {
+        let Slot { name, lease, .. } = &self.slot;
+
+        // Leave an existing value alone, because a delayed request would overwrite a newer one.
+        let failure = recipes::enqueue_txn(name, *lease, None).failure;
+        let request =
+            pb::TxnRequest { failure, ..recipes::enqueue_txn(name, *lease, self.value.clone()) };
+
+        let mut call = Call::new(Method { repeatable: true, ..request.method() });
+        let result = self.slot.client.send_as(&mut call, request).await;
+        if call.is_in_doubt {
+            self.slot.start_sweeper();
+        }
+
+        let response = result?;
+        let existing_value = existing_value(&response);
+        let contender = Contender::new(name, *lease, response);
+
+        if let (Some(existing), Some(value)) = (existing_value, &self.value)
+            && existing != value
+        {
+            // If this fails, the key has no owner, unless the next attempt takes it over.
+            self.set_value(&contender, value).await.inspect_err(|_| self.slot.start_sweeper())?;
+        }
+        Ok(contender)
+    }
+
+    /// Replaces the value of a key that has been taken over.
+    async fn set_value(&self, contender: &Contender, value: &Bytes) -> Result<(), Error> {
+        let is_unchanged = recipes::modified_at(&contender.key, contender.mod_revision());
+        let request = put_value_txn(&contender.key, is_unchanged, value.clone());
+
+        match self.slot.client.send(request).await?.succeeded {
+            true => Ok(()),
+            false => Err(tonic::Status::unavailable("the key has changed; trying again").into()),
+        }
+    }
+
+    /// Waits until the key is the oldest in its queue.
+    async fn wait_until_first(&self, contender: &Contender) -> Outcome {
+        let create_revision = contender.create_revision;
+        if contender.is_first {
+            return Ok(Grant { create_revision, held_revision: contender.mod_revision() });
+        }
+        if self.if_taken == IfTaken::GiveUp {
+            return Err(Refusal::Taken);
+        }
+
+        let client = &self.slot.client;
+        loop {
+            let result = match self.status(contender).await {
+                Ok(QueueStatus::First(header)) => {
+                    return Ok(Grant { create_revision, held_revision: revision_of(header) });
+                }
+                Ok(QueueStatus::Removed) => return Err(Refusal::Removed),
+                Ok(QueueStatus::Waiting(watches)) => {
+                    let [ahead, own] = *watches;
+                    tokio::select! {
+                        deleted = wait_for_event(client, ahead) => deleted,
+                        deleted = wait_for_event(client, own) => deleted,
+                    }
+                }
+                Err(e) => Err(e),
+            };
+
+            match result {
+                Ok(()) => {}
+                Err(e) if e.is_transient() => sleep(RETRY_DELAY).await,
+                Err(e) => return Err(e.into()),
+            }
+        }
+    }
+
+    async fn status(&self, contender: &Contender) -> Result<QueueStatus, Error> {
+        let response = self.slot.client.send_repeatable(contender.check_txn()).await?;
+        Ok(contender.status(response))
+    }
+
+    /// Completes when the key, which existed at `revision`, has been deleted.
+    async fn until_deleted(&self, contender: &Contender, mut revision: i64) {
+        loop {
+            let key = contender.key.clone();
+            if wait_for_deletion(&self.slot.client, key, revision + 1).await.is_err() {
+                sleep(RECHECK_DELAY).await;
+            }
+
+            match self.status(contender).await {
+                Ok(QueueStatus::Removed) => return,
+                Ok(QueueStatus::First(header)) => revision = revision_of(header),
+                Ok(QueueStatus::Waiting(_)) | Err(_) => sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    /// Deletes the key. An error that will not pass by itself is reported, but also retried.
+    async fn leave(&self, contender: &Contender) {
+        let mut release = Release {
+            key: contender.key.clone(),
+            create_revision: Some(contender.create_revision),
+            mod_revision: contender.mod_revision(),
+        };
+
+        while let Err(error) = self.slot.delete(&mut release).await {
+            if error.is_transient() {
+                sleep(RETRY_DELAY).await;
+            } else {
+                self.released.send_replace(Some(Err(error)));
+                sleep(RECHECK_DELAY).await;
+            }
+        }
+        self.released.send_replace(Some(Ok(())));
+    }
+}
+
+impl Slot {
+    async fn while_lease_may_exist(&self, work: impl Future<Output = ()>) {
+        let expired = async {
+            self.expiry.ttl_passed().await;
+            sleep(GRACE_PERIOD).await;
+        };
+
+        tokio::select! {
+            () = work => {}
+            () = expired => {}
+        }
+    }
+
+    /// Runs `release` to its end, and returns a revision at which its key was gone.
+    async fn delete(&self, release: &mut Release) -> Result<i64, Error> {
+        loop {
+            let response = self.client.send_repeatable(release.txn()).await?;
+            let revision = response.revision();
+            if release.on_response(response) {
+                return Ok(revision);
+            }
+        }
+    }
+
+    fn start_sweeper(&self) {
+        if self.queue.has_sweeper.swap(true, Ordering::Relaxed) {
+            return;
+        }
+
+        let slot = self.clone();
+        tokio::spawn(async move {
+            let sweeps = async {
+                loop {
+                    if slot.sweep().await.is_err() {
+                        sleep(RECHECK_DELAY).await;
+                    }
+                }
+            };
+            slot.while_lease_may_exist(sweeps).await;
+            slot.queue.has_sweeper.store(false, Ordering::Relaxed);
+        });
+    }
+
+    /// Deletes the key once no contender uses it, and then waits until it is written again.
+    async fn sweep(&self) -> Result<(), Error> {
+        let permit = self.queue.permit().await;
+        let mut release = Release { key: self.key.clone(), create_revision: None, mod_revision: 0 };
+        let revision = self.delete(&mut release).await?;
+        drop(permit);
+
+        let filters = vec![FilterType::Nodelete as i32];
+        let puts = pb::WatchCreateRequest { filters, ..recipes::watch_after(&self.key, revision) };
+        wait_for_event(&self.client, puts).await
+    }
+}
+
+/// Returns the value that the key had before [`recipes::enqueue_txn`], if it existed.
+fn existing_value(response: &pb::TxnResponse) -> Option<Bytes> {
+    match response.responses.first()?.response.as_ref()? {
+        OpResponse::ResponseRange(range) => range.value().cloned(),
+        _ => None,
+    }
+}
+
+/// Builds a transaction that replaces the value of a contender's `key` if `condition` holds.
+pub fn put_value_txn(key: &Bytes, condition: pb::Compare, value: Bytes) -> pb::TxnRequest {
+    let put = pb::PutRequest { key: key.clone(), value, ignore_lease: true, ..Default::default() };
+    pb::TxnRequest {
+        compare: vec![condition],
+        success: vec![recipes::op(Op::RequestPut(put))],
+        failure: Vec::new(),
+    }
+}

@@ -1,0 +1,256 @@
+//! The task that keeps a gRPC stream open for the watches that share it.
+
+use super::watchers::{Key, Watchers};
+use crate::call::{Method, Route, Stream};
+use crate::client::Client;
+use crate::error::Error;
+use api::pb::etcdserverpb as pb;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::sleep;
+use tonic::Code;
+
+const METHOD: Method = Method { path: "/etcdserverpb.Watch/Watch", repeatable: true };
+/// Delay before reopening a broken stream.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// Age of a stream at which its member is first probed. Streams for a short wait need no probe.
+const PROBE_AFTER: Duration = Duration::from_secs(1);
+/// Delay before an unanswered progress request is repeated. It doubles up to the maximum.
+const PROGRESS_DELAY_MIN: Duration = Duration::from_millis(100);
+const PROGRESS_DELAY_MAX: Duration = Duration::from_secs(3);
+
+/// What watches must have in common to share a stream.
+#[derive(PartialEq, Eq, Hash)]
+struct Identity {
+    credentials: Credentials,
+    require_leader: bool,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+enum Credentials {
+    /// The configured user, whose token changes with each login.
+    Password,
+    Token(Option<String>),
+}
+
+impl Identity {
+    fn of(client: &Client) -> Identity {
+        let credentials = match client.token_source.user {
+            Some(_) => Credentials::Password,
+            None => Credentials::Token(client.token_source.token()),
+        };
+        Identity { credentials, require_leader: client.require_leader }
+    }
+}
+
+/// The shared watch streams of a connection pool.
+#[derive(Default)]
+pub(crate) struct SharedStreams(Mutex<HashMap<Identity, Weak<Task>>>);
+
+impl SharedStreams {
+    fn get_or_spawn(&self, client: &Client) -> Arc<Task> {
+        let identity = Identity::of(client);
+        let mut tasks = self.0.lock();
+
+        let running = tasks.get(&identity).and_then(Weak::upgrade);
+        if let Some(task) = running.filter(|task| !task.shared.watchers.lock().has_failed()) {
+            return task;
+        }
+
+        let task = Task::spawn(client);
+        tasks.retain(|_, task| task.strong_count() > 0);
+        tasks.insert(identity, Arc::downgrade(&task));
+        task
+    }
+}
+
+/// What the task of a stream shares with its watches.
+#[derive(Default)]
+struct Shared {
+    watchers: Mutex<Watchers>,
+    /// Notified when a watch is polled and has no unread response.
+    reader_waits: Notify,
+    progress_requested: Notify,
+}
+
+/// A handle to the task of a stream. Dropping it closes the stream.
+struct Task {
+    shared: Arc<Shared>,
+    handle: AbortHandle,
+}
+
+impl Task {
+    fn spawn(client: &Client) -> Arc<Task> {
+        let shared = Arc::<Shared>::default();
+        let driver = Driver { client: client.without_deadline(), shared: shared.clone() };
+        let handle = tokio::spawn(driver.run()).abort_handle();
+        Arc::new(Task { shared, handle })
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.handle.abort();
+    }
+}
+
+/// A watch's place on a stream. Dropping it cancels the watch.
+pub(super) struct Subscription {
+    task: Arc<Task>,
+    key: Key,
+}
+
+impl Subscription {
+    pub fn new(client: &Client, request: &pb::WatchCreateRequest) -> Subscription {
+        // An admission accounts for the messages of one watch, so that watch needs its own stream.
+        let task = match client.admission {
+            Some(_) => Task::spawn(client),
+            None => client.pool.watch_streams.get_or_spawn(client),
+        };
+
+        let key = task.shared.watchers.lock().add(request.clone());
+        Subscription { task, key }
+    }
+
+    pub fn poll(&self, cx: &mut Context<'_>) -> Poll<Result<pb::WatchResponse, Error>> {
+        let shared = &self.task.shared;
+        let polled = shared.watchers.lock().poll(self.key, cx);
+        if polled.is_pending() {
+            shared.reader_waits.notify_one();
+        }
+        polled
+    }
+
+    /// Returns the first revision that has not been received, or 0 if there is none yet.
+    pub fn next_revision(&self) -> i64 {
+        self.task.shared.watchers.lock().next_revision(self.key)
+    }
+
+    pub fn request_progress(&self) {
+        self.task.shared.watchers.lock().request_progress(self.key);
+        self.task.shared.progress_requested.notify_one();
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.task.shared.watchers.lock().remove(self.key);
+    }
+}
+
+struct Driver {
+    client: Client,
+    shared: Arc<Shared>,
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        let error = Error::WatchCanceled("the watch's runtime has shut down".into());
+        self.shared.watchers.lock().fail(error);
+    }
+}
+
+/// Why a stream has ended, if a new one can continue.
+enum Interruption {
+    Disconnected,
+    StaleToken,
+}
+
+impl Driver {
+    async fn run(self) {
+        let error = tokio::select! {
+            error = self.stay_connected() => error,
+            never = self.repeat_progress_requests() => match never {},
+        };
+        self.shared.watchers.lock().fail(error);
+    }
+
+    /// Opens one stream after another. Returns the error after which none can succeed.
+    async fn stay_connected(&self) -> Error {
+        loop {
+            let logins = self.client.token_source.logins();
+            let result = match self.run_stream().await {
+                Ok(Interruption::Disconnected) => Ok(()),
+                Ok(Interruption::StaleToken) => self.client.refresh_token(logins).await,
+                Err(error) => Err(error),
+            };
+
+            match result {
+                Err(error) if !self.is_transient(&error) => return error,
+                _ => sleep(RECONNECT_DELAY).await,
+            }
+        }
+    }
+
+    fn is_transient(&self, error: &Error) -> bool {
+        if error.is(&api::Error::NoLeader) {
+            return !self.client.require_leader;
+        }
+
+        matches!(error.code(), Some(Code::Unavailable | Code::Internal))
+            || self.client.can_avoid_learner(error)
+    }
+
+    async fn run_stream(&self) -> Result<Interruption, Error> {
+        let client = &self.client;
+        let route = client.route().await?;
+
+        let result = tokio::select! {
+            result = self.receive(&route) => result,
+            () = client.until_replaceable(&route.conn, PROBE_AFTER) => {
+                Ok(Interruption::Disconnected)
+            }
+        };
+        self.shared.watchers.lock().disconnect();
+
+        match result {
+            Err(e) if client.redirect(&route, &e) => Ok(Interruption::Disconnected),
+            Err(e) if client.token_source.should_refresh(&e) => Ok(Interruption::StaleToken),
+            result => result,
+        }
+    }
+
+    async fn receive(&self, route: &Route) -> Result<Interruption, Error> {
+        let requests = self.shared.watchers.lock().connect();
+        let mut responses: Stream<pb::WatchResponse> =
+            self.client.open(route, METHOD, requests).await?;
+
+        while let Some(response) = responses.next().await? {
+            // The server checks the stream's token again for each new watch.
+            let tokens = &self.client.token_source;
+            if response.created && tokens.should_refresh_for_watch(&response.cancel_reason) {
+                return Ok(Interruption::StaleToken);
+            }
+
+            self.shared.watchers.lock().on_response(response);
+
+            // An admission counts one message at a time, so do not read ahead of its watch.
+            while self.client.admission.is_some() && !self.shared.watchers.lock().are_all_waiting()
+            {
+                self.shared.reader_waits.notified().await;
+            }
+        }
+        Ok(Interruption::Disconnected)
+    }
+
+    /// Repeats progress requests, because a server ignores them while any watch is catching up.
+    async fn repeat_progress_requests(&self) -> std::convert::Infallible {
+        loop {
+            self.shared.progress_requested.notified().await;
+
+            let mut delay = PROGRESS_DELAY_MIN;
+            loop {
+                sleep(delay).await;
+                if !self.shared.watchers.lock().repeat_progress_request() {
+                    break;
+                }
+                delay = PROGRESS_DELAY_MAX.min(2 * delay);
+            }
+        }
+    }
+}
