@@ -192,6 +192,29 @@ pub struct WriteTx {
 
 impl WriteTx {
     pub(crate) fn begin(db: Arc<Inner>) -> Result<WriteTx, Error> {
+        let mut tx = WriteTx::begin_without_root(db)?;
+
+        // The root bucket is small (etcd has ten buckets), so every transaction decodes and
+        // rewrites it.
+        tx.root = tx.pages.take(tx.meta.root)?;
+        Ok(tx)
+    }
+
+    /// Commits the current tree again, to the other meta page. Unlike an empty transaction, this
+    /// allocates no page.
+    fn repeat_last_commit(db: &Db) -> Result<(), Error> {
+        let mut tx = WriteTx::begin_without_root(db.0.clone())?;
+        let meta = Meta { txid: tx.meta.txid + 1, ..tx.meta };
+        if let Some(checksums) = &tx.db.checksums {
+            tx.stamp = checksums.commit(&meta, &[]);
+        }
+
+        tx.write_meta(&meta).inspect_err(|_| tx.db.state().poisoned = true)?;
+        tx.pages.commit(meta);
+        Ok(())
+    }
+
+    fn begin_without_root(db: Arc<Inner>) -> Result<WriteTx, Error> {
         let base = View::open(db.clone());
         let (meta, free, released) = {
             let mut state = db.state();
@@ -235,9 +258,7 @@ impl WriteTx {
             return Err(error);
         }
 
-        // The root bucket is small (etcd has ten buckets), so every transaction decodes and
-        // rewrites it.
-        let root = pages.take(meta.root)?;
+        let root = Node::empty();
         Ok(WriteTx { db, base, meta, pages, root, stamp: 0, buckets: BTreeMap::new() })
     }
 
@@ -860,8 +881,10 @@ impl<'a> Copier<'a> {
     /// Commits twice after the last bucket, so that both meta pages describe the complete copy.
     /// Otherwise, falling back to the older meta page would expose a partial copy.
     pub fn finish(mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        // Even an empty copy needs a commit, which drops the freelist page of a new database.
+        self.tx()?;
         self.commit(yield_hook)?;
-        self.target.begin()?.commit_throttled(yield_hook)
+        WriteTx::repeat_last_commit(self.target)
     }
 
     fn tx(&mut self) -> Result<&mut WriteTx, Error> {

@@ -469,6 +469,7 @@ fn copy_commits_small_buckets_together() {
     db.copy_to(&copy, &|_| ()).unwrap();
 
     assert_eq!(copy.view().txid() - before, 2);
+    assert_eq!(copy.size(), 5 * 4096, "only the root is added to a new database's four pages");
     assert_eq!(copy.view().buckets().unwrap().len(), 10);
 }
 
