@@ -131,17 +131,18 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
 
             cluster.kill(2);
             let expected = [&["critical unreachable m3"], exposed_among(2)].concat();
-            let report = assert_findings(dir.path(), &flags, &expected);
-            let found = report["findings"]
-                .as_array()
-                .expect("expected a JSON array")
-                .iter()
-                .find(|f| f["check"] == "unreachable");
-            let found = found.expect("expected an `unreachable` finding")["problem"]
-                .as_str()
-                .expect("expected a JSON string")
-                .to_owned();
-            assert!(found.starts_with("down") && found.contains("refused"), "{found}");
+
+            // The member counts as down only once its peers have noticed that it is gone.
+            let problem = wait_until("the member to be reported as down", || {
+                let report = assert_findings(dir.path(), &flags, &expected);
+                let findings = report["findings"].as_array()?;
+                let finding = findings.iter().find(|finding| finding["check"] == "unreachable")?;
+                finding["problem"]
+                    .as_str()
+                    .filter(|text| text.starts_with("down"))
+                    .map(String::from)
+            });
+            assert!(problem.contains("refused"), "{problem}");
 
             cluster.kill(1);
             let expected = [&["critical quorum "], exposed_among(1)].concat();
