@@ -385,7 +385,7 @@ pub fn compare(model: &Model, applied: &Applied) -> Result<(), String> {
     let user = |user: &authpb::User| {
         let no_password = user.options.is_some_and(|options| options.no_password);
         let roles = user.roles.iter().cloned().collect();
-        (text(&user.name), User { password: user.password.clone(), no_password, roles })
+        (text(&user.name), User { password_hash: user.password.clone(), no_password, roles })
     };
     let seen = Auth {
         enabled: auth.is_enabled(),

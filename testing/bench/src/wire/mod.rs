@@ -174,7 +174,7 @@ impl Rpc {
 }
 
 /// Connection settings: endpoints, credentials and TLS.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Target {
     /// `host:port` of each endpoint.
     pub addresses: Vec<String>,
@@ -190,12 +190,16 @@ pub struct Target {
     pub sync_interval: Duration,
 }
 
+api::debug_without_secrets!(Target { addresses, login, dial_timeout, sync_interval });
+
 /// A user name and password.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Credentials {
     pub name: String,
     pub password: String,
 }
+
+api::debug_without_secrets!(Credentials { name });
 
 impl Target {
     /// Creates a target with one endpoint and no credentials.

@@ -29,7 +29,7 @@ pub enum Access {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
-    pub password: Bytes,
+    pub password_hash: Bytes,
     pub no_password: bool,
     pub roles: BTreeSet<String>,
 }
@@ -473,8 +473,10 @@ impl Auth {
         }
 
         let no_password = r.options.is_some_and(|options| options.no_password);
-        let password = if no_password { Bytes::new() } else { stored_password(&r.hashed_password) };
-        self.users.insert(r.name.clone(), User { password, no_password, roles: BTreeSet::new() });
+        let password_hash =
+            if no_password { Bytes::new() } else { stored_password(&r.hashed_password) };
+        self.users
+            .insert(r.name.clone(), User { password_hash, no_password, roles: BTreeSet::new() });
         Ok(())
     }
 
@@ -489,7 +491,7 @@ impl Auth {
 
     fn change_password(&mut self, r: &pb::AuthUserChangePasswordRequest) -> AuthResult {
         let user = self.user(&r.name)?;
-        user.password =
+        user.password_hash =
             if user.no_password { Bytes::new() } else { stored_password(&r.hashed_password) };
         Ok(())
     }
