@@ -118,6 +118,9 @@ impl Client {
 
     /// Promotes a learner to a voter. This fails until the learner has caught up.
     ///
+    /// A follower forwards the request, and can report `no leader` although it has succeeded. Check
+    /// the member list after any error.
+    ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {
     /// let added = client.member_add(["http://127.0.0.1:1"]).learner().await?.member.unwrap();

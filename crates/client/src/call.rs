@@ -2,7 +2,7 @@
 
 use crate::admission::{CheckedBody, CheckedChannel};
 use crate::cause::{Cause, Failures};
-use crate::client::Client;
+use crate::client::{Client, deadline_after};
 use crate::codec::{AnyRequest, Codec, decode};
 use crate::dial::{Connection, ConnectionClosed};
 use crate::error::{Error, NO_CONNECTION, REQUEST_TOO_LARGE, rpc_text};
@@ -68,8 +68,10 @@ pub(crate) struct Call {
     is_stream: bool,
     request_bytes: usize,
     probe_after: Duration,
-    /// Whether a server may have applied an attempt that failed, or may still apply it.
-    pub is_in_doubt: bool,
+    /// Whether a server may have applied an attempt that failed.
+    is_in_doubt: bool,
+    /// Whether such an attempt had no final response, so that it may be applied at any later time.
+    pub may_apply_later: bool,
 }
 
 impl Call {
@@ -80,6 +82,7 @@ impl Call {
             request_bytes: 0,
             probe_after: PROBE_AFTER,
             is_in_doubt: false,
+            may_apply_later: false,
         }
     }
 
@@ -259,7 +262,7 @@ impl Client {
         Box::pin(async move { self.call(call, &start).await })
     }
 
-    /// Starts a server-streaming call.
+    /// Starts a server-streaming call. The default timeout applies only to its start.
     pub(crate) async fn server_stream<R>(
         &self,
         method: Method,
@@ -274,7 +277,14 @@ impl Client {
             Box::pin(async move { Ok((response.await?, conn)) }) as Pending<_>
         };
 
-        let (response, conn) = self.call(&mut Call::for_stream(method), &start).await?;
+        let mut call = Call::for_stream(method);
+        let started = self.call(&mut call, &start);
+
+        // With a deadline of its own, the call must see that expire in order to record the cause.
+        let (response, conn) = match self.deadline {
+            Some(_) => started.await?,
+            None => self.for_one_request().until_deadline(started).await?,
+        };
         Ok(self.wrap_stream(response, conn))
     }
 
@@ -370,7 +380,10 @@ impl Client {
             let should_retry = self.should_retry(call, &failed) && attempt < ATTEMPTS_MAX;
             let is_unsent = failed.ending == Ending::Unsent;
             let error = Error::from(failed);
-            call.is_in_doubt |= !is_unsent && error.may_have_applied();
+            if !is_unsent && error.may_have_applied() {
+                call.is_in_doubt = true;
+                call.may_apply_later |= error.is_transient();
+            }
 
             if should_retry {
                 self.back_off(attempt).await;
@@ -569,7 +582,7 @@ impl Client {
         self.start_sync();
 
         // `connect_wait` applies only if it ends before the call's deadline.
-        let wait_until = self.pool.config().connect_wait.map(|wait| Instant::now() + wait);
+        let wait_until = self.pool.config().connect_wait.map(deadline_after);
         if let Some(until) = wait_until
             && self.deadline.is_none_or(|deadline| until < deadline)
         {

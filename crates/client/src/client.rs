@@ -60,7 +60,7 @@ impl Client {
 
         if config.token.is_none() {
             let timeout = config.dial_timeout;
-            let deadline = if timeout.is_zero() { None } else { Some(Instant::now() + timeout) };
+            let deadline = if timeout.is_zero() { None } else { Some(deadline_after(timeout)) };
             let login_client = Client { deadline, ..client.clone() };
             login_client.authenticate().await?;
         }

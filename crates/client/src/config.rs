@@ -37,8 +37,8 @@ pub struct Config {
     /// Time limit of a request that has no other, including its retries. The default is 10 s.
     ///
     /// It does not apply to requests whose duration depends on the size of the database, such as
-    /// defragmentation, hashing, snapshots and physical compaction, nor to the wait for a lock, an
-    /// election or a watch event.
+    /// defragmentation, hashing and physical compaction, nor to the wait for a lock, an election or
+    /// the next message of a stream.
     pub request_timeout: Option<Duration>,
     /// TLS files and options. If `None`, TLS is used only when the scheme requires it, with the
     /// operating system's CAs.

@@ -58,12 +58,12 @@ type Io = TokioIo<MonitoredStream>;
 /// What a [`MonitoredStream`] has observed.
 #[derive(Debug, Default)]
 struct Activity {
-    is_lost: AtomicBool,
+    is_closed: AtomicBool,
     received_bytes: AtomicU64,
 }
 
 /// Stream wrapper that reports the result of the first read, counts the bytes read, and marks the
-/// connection as lost when dropped.
+/// connection as closed when dropped.
 struct MonitoredStream {
     inner: BoxedIo,
     first_read: Option<oneshot::Sender<Result<Option<Cause>, String>>>,
@@ -72,7 +72,7 @@ struct MonitoredStream {
 
 impl Drop for MonitoredStream {
     fn drop(&mut self) {
-        self.activity.is_lost.store(true, Ordering::Relaxed);
+        self.activity.is_closed.store(true, Ordering::Relaxed);
     }
 }
 
@@ -139,22 +139,29 @@ pub struct Connection {
     pub channel: Channel,
     pub peer: String,
     pub local: String,
+    pub opened_at: Instant,
     /// Time that it took to connect, which is a few round trips.
     pub dial_time: Duration,
     pub health: watch::Sender<Health>,
     /// When the member last passed a probe in time.
     pub passed_at: Mutex<Option<Instant>>,
+    is_lost: AtomicBool,
     activity: Arc<Activity>,
 }
 
 impl Connection {
     /// Marks the connection as broken, so that the pool stops using it.
     pub fn mark_lost(&self) {
-        self.activity.is_lost.store(true, Ordering::Relaxed);
+        self.is_lost.store(true, Ordering::Relaxed);
     }
 
     pub fn is_lost(&self) -> bool {
-        self.activity.is_lost.load(Ordering::Relaxed)
+        self.is_lost.load(Ordering::Relaxed) || self.is_closed()
+    }
+
+    /// Returns whether the socket is gone. A lost connection can still have open calls.
+    pub fn is_closed(&self) -> bool {
+        self.activity.is_closed.load(Ordering::Relaxed)
     }
 
     pub fn received_bytes(&self) -> u64 {
@@ -237,6 +244,8 @@ pub async fn dial(
         channel,
         peer,
         local,
+        opened_at: Instant::now(),
+        is_lost: AtomicBool::new(false),
         dial_time: started.elapsed(),
         health: watch::Sender::new(Health::Trusted),
         passed_at: Mutex::default(),

@@ -26,7 +26,6 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Code;
 use tonic::client::Grpc;
 
 /// Time after which a probe is late, in addition to the time that connecting took.
@@ -147,7 +146,7 @@ impl Drop for SuspectOnDrop<'_> {
 }
 
 async fn probe_until_healthy(conn: Weak<Connection>, tokens: Arc<TokenSource>) {
-    while let Some(conn) = conn.upgrade().filter(|conn| !conn.is_lost()) {
+    while let Some(conn) = conn.upgrade().filter(|conn| !conn.is_closed()) {
         let health = timeout(PROBE_TIMEOUT, probe(&conn, &tokens)).await.unwrap_or(Health::Silent);
         conn.health.send_replace(health);
         if health == Health::Trusted {
@@ -178,8 +177,7 @@ async fn probe(conn: &Connection, tokens: &TokenSource) -> Health {
 
     // A member that rejects the credentials may still serve other callers.
     if let Err(error) = result
-        && (error.code() == Some(Code::Unavailable)
-            || error.is(&api::Error::NotSupportedForLearner))
+        && (error.is_transient() || error.is(&api::Error::NotSupportedForLearner))
     {
         return Health::Failing;
     }

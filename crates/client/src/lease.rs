@@ -5,7 +5,7 @@
 //! because the server starts counting later than that.
 //!
 //! Each renewal is a call with its own short stream. It therefore finds a healthy member like any
-//! read, and leases take up none of the streams that a server allows per connection.
+//! read, and holds one of the connection's limited streams only for a round trip.
 
 use crate::call::{Call, Method, Pending, Route};
 use crate::client::{Client, deadline_after};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -204,12 +204,6 @@ impl Expiry {
     pub async fn renewals_ended(&self) {
         let mut renewals = self.0.clone();
         while renewals.changed().await.is_ok() {}
-    }
-
-    /// Completes when the lease is no longer renewed, and its last TTL has passed.
-    pub async fn ttl_passed(&self) {
-        self.renewals_ended().await;
-        sleep_until(self.valid_until()).await;
     }
 }
 

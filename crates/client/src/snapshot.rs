@@ -91,7 +91,7 @@ impl Client {
     /// creates or replaces the file at `path`. A pipe or a device is written to directly.
     ///
     /// # Cancel safety
-    /// If this method is dropped, it deletes its partial download and leaves the file at `path` alone.
+    /// If this method is dropped, it deletes its partial download and does not change `path`.
     pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, SaveError> {
         if let Some(mut pipe) = open_in_place(path)? {
             return receive(self.snapshot().await?, &mut pipe, |_, _| ()).await;

@@ -140,7 +140,8 @@ impl Client {
         }
 
         let (result, login) = watch::channel(None);
-        let client = self.with_timeout(timeout);
+        let mut client = self.with_timeout(timeout);
+        client.require_leader = false;
         tokio::spawn(async move { result.send_replace(Some(client.authenticate().await)) });
         latest.insert(login).clone()
     }

@@ -10,6 +10,9 @@ use std::time::Duration;
 
 /// An atomic if-then-else. `S` and `F` are the [`Ops`] of its two branches. `.await` sends it, and
 /// fails like a [`Request`].
+///
+/// # Cancel safety
+/// If the future is dropped, the transaction is applied either completely or not at all.
 #[derive(Clone, Debug)]
 #[must_use = "a transaction is sent only when it is awaited"]
 pub struct Txn<S = (), F = (), C = Client> {

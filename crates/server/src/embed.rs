@@ -450,8 +450,8 @@ impl Drop for Handle {
 
 /// An etcd member that runs in this process.
 ///
-/// To repair itself with `autopilot`, or after `etcdctl cluster recover`, the member restarts within
-/// the process and on the same ports. It is not [ready](Server::ready) meanwhile.
+/// To repair itself with `autopilot`, or after `etcdctl cluster recover`, the member restarts
+/// within the process and on the same ports. It is not [ready](Server::ready) meanwhile.
 ///
 /// Dropping it closes its client connections, and blocks until its files are flushed and closed.
 /// [`Server::shutdown`] instead waits asynchronously for requests in flight, and reports errors.

@@ -7,11 +7,11 @@
 //! A request without a response can still be applied much later. [`api::recipes`] explains why a
 //! late deletion is harmless. A late enqueue, however, would create a key that has no owner and
 //! blocks all other contenders. After such a request, a *sweeper* task therefore watches the key
-//! for the rest of the session, and deletes it whenever no contender uses it.
+//! for as long as the lease exists, and deletes it whenever no contender uses it.
 
 use super::local_queue::{Claim, LocalQueue, Permit};
 use super::session::Session;
-use super::{RETRY_DELAY, wait_for_deletion, wait_for_event};
+use super::{RECHECK_DELAY, RETRY_DELAY, wait_for_deletion, wait_for_event};
 use crate::call::{Call, Method};
 use crate::client::Client;
 use crate::error::Error;
@@ -29,11 +29,8 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
-/// Time for which the tasks continue after the lease may have expired. A new raft leader extends
-/// all leases, so after an outage the key may still exist.
-const GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// Delay before a request is repeated after an error that may be permanent.
-const RECHECK_DELAY: Duration = Duration::from_secs(1);
+/// Interval at which the tasks of an ended session check whether its lease still exists.
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time for which the failure of an attempt is held back until its key has been deleted.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
 
@@ -192,7 +189,12 @@ type Outcome = Result<Grant, Refusal>;
 
 impl Task {
     async fn run(self, outcome: oneshot::Sender<Outcome>, caller_left: oneshot::Receiver<()>) {
-        self.slot.while_lease_may_exist(self.contend(outcome, caller_left)).await;
+        tokio::select! {
+            () = self.contend(outcome, caller_left) => {}
+            () = self.slot.until_lease_is_gone() => {
+                self.released.send_replace(Some(Ok(())));
+            }
+        }
     }
 
     async fn contend(
@@ -211,7 +213,13 @@ impl Task {
                     sleep(RETRY_DELAY).await;
                 }
                 Err(e) => {
+                    // For example, Go etcd applies the write that exceeds its quota.
+                    let may_have_key = e.may_have_applied() && !e.is_transient();
                     let _ = outcome.send(Err(e.into()));
+
+                    if may_have_key && self.slot.delete_any().await.is_err() {
+                        self.slot.start_sweeper();
+                    }
                     return;
                 }
             }
@@ -254,7 +262,7 @@ impl Task {
 
         let mut call = Call::new(Method { repeatable: true, ..request.method() });
         let result = self.slot.client.send_as(&mut call, request).await;
-        if call.is_in_doubt {
+        if call.may_apply_later {
             self.slot.start_sweeper();
         }
 
@@ -359,16 +367,21 @@ impl Task {
 }
 
 impl Slot {
-    async fn while_lease_may_exist(&self, work: impl Future<Output = ()>) {
-        let expired = async {
-            self.expiry.ttl_passed().await;
-            sleep(GRACE_PERIOD).await;
-        };
+    /// Completes when the lease, and therefore the key, is gone. The end of the session does not
+    /// prove that: a new raft leader extends all leases, and another session may renew this one.
+    async fn until_lease_is_gone(&self) {
+        self.expiry.renewals_ended().await;
 
-        tokio::select! {
-            () = work => {}
-            () = expired => {}
+        let is_gone = |lease: pb::LeaseTimeToLiveResponse| lease.granted_ttl == 0;
+        while !self.client.lease_time_to_live(self.lease).await.is_ok_and(is_gone) {
+            sleep(LEASE_CHECK_INTERVAL).await;
         }
+    }
+
+    /// Deletes the key, whichever request has created it.
+    async fn delete_any(&self) -> Result<i64, Error> {
+        let key = self.key.clone();
+        self.delete(&mut Release { key, create_revision: None, mod_revision: 0 }).await
     }
 
     /// Runs `release` to its end, and returns a revision at which its key was gone.
@@ -396,7 +409,10 @@ impl Slot {
                     }
                 }
             };
-            slot.while_lease_may_exist(sweeps).await;
+            tokio::select! {
+                () = sweeps => {}
+                () = slot.until_lease_is_gone() => {}
+            }
             slot.queue.has_sweeper.store(false, Ordering::Relaxed);
         });
     }
@@ -404,8 +420,7 @@ impl Slot {
     /// Deletes the key once no contender uses it, and then waits until it is written again.
     async fn sweep(&self) -> Result<(), Error> {
         let permit = self.queue.permit().await;
-        let mut release = Release { key: self.key.clone(), create_revision: None, mod_revision: 0 };
-        let revision = self.delete(&mut release).await?;
+        let revision = self.delete_any().await?;
         drop(permit);
 
         let filters = vec![FilterType::Nodelete as i32];

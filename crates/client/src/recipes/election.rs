@@ -1,8 +1,8 @@
 //! Leader election.
 
-use super::RETRY_DELAY;
 use super::contender::{Hold, IfTaken, Refusal, put_value_txn};
 use super::session::Session;
+use super::{RETRY_DELAY, next_events, watch_with_leader};
 use crate::client::Client;
 use crate::error::Error;
 use crate::kv::copy;
@@ -237,7 +237,7 @@ impl Observer {
 
     async fn next_state(&mut self) -> Result<Observation, Error> {
         if let (Some(watch), true) = (&mut self.watch, self.events.is_empty()) {
-            match watch.next_events().await {
+            match next_events(&self.client, watch).await {
                 Ok(events) => self.events = events.into(),
                 Err(e) if e.is(&api::Error::Compacted) => {}
                 Err(e) => return Err(e),
@@ -282,7 +282,7 @@ impl Observer {
             },
         };
 
-        self.watch = Some(self.client.watch_with(request));
+        self.watch = Some(watch_with_leader(&self.client, request));
         self.events.clear();
     }
 }

@@ -7,23 +7,22 @@ use super::session::Session;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use tokio::sync::OwnedMutexGuard;
 
-/// A cluster ID, and a key as the cluster sees it.
-type QueueId = (u64, Bytes);
-
-/// The queues in use. They belong to the process, because several sessions can have one lease.
-static QUEUES: Mutex<BTreeMap<QueueId, Weak<LocalQueue>>> = Mutex::new(BTreeMap::new());
+/// The queues in use, by their keys as the cluster sees them. They belong to the process, because
+/// several sessions can have one lease. The cluster ID is no part of the index, because a restore
+/// changes it and keeps the leases.
+static QUEUES: Mutex<BTreeMap<Bytes, Weak<LocalQueue>>> = Mutex::new(BTreeMap::new());
 
 #[derive(Debug)]
 pub struct LocalQueue {
-    id: QueueId,
+    key: Bytes,
     /// Locked by whichever task may write or delete the key. It serves waiters in order.
     owner: Arc<tokio::sync::Mutex<()>>,
-    /// Has one more reference for each [`Claim`].
-    claims: Mutex<Arc<()>>,
+    /// The number of [claims](Claim).
+    claims: AtomicUsize,
     /// Whether a task removes the key whenever a delayed request creates it.
     pub has_sweeper: AtomicBool,
 }
@@ -34,11 +33,16 @@ pub type Permit = OwnedMutexGuard<()>;
 /// Counts a caller that holds or awaits the lock, as opposed to a task that only releases it. The
 /// caller and its task each have a clone, and the claim ends when either is dropped.
 #[derive(Clone, Debug)]
-pub struct Claim(Arc<Mutex<Option<Arc<()>>>>);
+pub struct Claim {
+    queue: Arc<LocalQueue>,
+    has_ended: Arc<AtomicBool>,
+}
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.0.lock().take();
+        if !self.has_ended.swap(true, Ordering::SeqCst) {
+            self.queue.claims.fetch_sub(1, Ordering::SeqCst);
+        }
     }
 }
 
@@ -48,28 +52,26 @@ impl LocalQueue {
             Some(namespace) => namespace.prefix_key(key),
             None => key.clone(),
         };
-        let id = (session.renewals.header().cluster_id, full_key);
 
         let mut queues = QUEUES.lock();
-        if let Some(queue) = queues.get(&id).and_then(Weak::upgrade) {
+        if let Some(queue) = queues.get(&full_key).and_then(Weak::upgrade) {
             return queue;
         }
 
         let queue = Arc::new(LocalQueue {
-            id: id.clone(),
+            key: full_key.clone(),
             owner: Arc::default(),
-            claims: Mutex::default(),
+            claims: AtomicUsize::new(0),
             has_sweeper: AtomicBool::new(false),
         });
-        queues.insert(id, Arc::downgrade(&queue));
+        queues.insert(full_key, Arc::downgrade(&queue));
         queue
     }
 
     /// Adds a claim, and returns whether there is an earlier one.
-    pub fn claim(&self) -> (Claim, bool) {
-        let claims = self.claims.lock();
-        let is_taken = Arc::strong_count(&claims) > 1;
-        (Claim(Arc::new(Mutex::new(Some(claims.clone())))), is_taken)
+    pub fn claim(self: &Arc<Self>) -> (Claim, bool) {
+        let earlier_claims = self.claims.fetch_add(1, Ordering::SeqCst);
+        (Claim { queue: self.clone(), has_ended: Arc::default() }, earlier_claims > 0)
     }
 
     /// Waits until all earlier users of the key have finished.
@@ -82,8 +84,8 @@ impl Drop for LocalQueue {
     fn drop(&mut self) {
         // A new queue may already have replaced this one.
         let mut queues = QUEUES.lock();
-        if queues.get(&self.id).is_some_and(|queue| queue.strong_count() == 0) {
-            queues.remove(&self.id);
+        if queues.get(&self.key).is_some_and(|queue| queue.strong_count() == 0) {
+            queues.remove(&self.key);
         }
     }
 }

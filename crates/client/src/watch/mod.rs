@@ -1,7 +1,7 @@
 //! Watches, which survive reconnects by resuming after the last revision received.
 //!
-//! A [`Watch`] is only a handle. The `stream` module has the task that keeps a gRPC stream open, and
-//! the `watchers` module has the state of all watches on that stream.
+//! A [`Watch`] is only a handle. The `stream` module has the task that keeps a gRPC stream open,
+//! and the `watchers` module has the state of all watches on that stream.
 
 mod stream;
 mod watchers;
@@ -150,8 +150,7 @@ impl Watch {
     }
 
     /// Requests a response without events, whose revision shows that all changes up to it have been
-    /// delivered. The request is repeated until the watch has caught up and gets that response,
-    /// unless the watch starts more than one revision in the future.
+    /// delivered. The request is repeated until the watch has caught up and gets that response.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {

@@ -1,6 +1,6 @@
 //! The task that keeps a gRPC stream open for the watches that share it.
 
-use super::watchers::{Key, Watchers};
+use super::watchers::{ALL_WATCHES, Key, Watchers};
 use crate::call::{Method, Route, Stream};
 use crate::client::Client;
 use crate::error::Error;
@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 const METHOD: Method = Method { path: "/etcdserverpb.Watch/Watch", repeatable: true };
@@ -23,6 +23,10 @@ const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// Delay before an unanswered progress request is repeated. It doubles up to the maximum.
 const PROGRESS_DELAY_MIN: Duration = Duration::from_millis(100);
 const PROGRESS_DELAY_MAX: Duration = Duration::from_secs(3);
+/// Time for which a stream that is about to be replaced waits for a progress notification.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Minimum age of a connection that is replaced because its member has no leader.
+const REDIAL_AFTER: Duration = Duration::from_secs(1);
 
 /// What watches must have in common to share a stream.
 #[derive(PartialEq, Eq, Hash)]
@@ -174,16 +178,16 @@ impl Driver {
     async fn stay_connected(&self) -> Error {
         loop {
             let logins = self.client.token_source.logins();
-            let result = match self.run_stream().await {
-                Ok(Interruption::Disconnected) => Ok(()),
-                Ok(Interruption::StaleToken) => self.client.refresh_token(logins).await,
-                Err(error) => Err(error),
-            };
-
-            match result {
-                Err(error) if !self.is_transient(&error) => return error,
-                _ => sleep(RECONNECT_DELAY).await,
+            match self.run_stream().await {
+                Ok(Interruption::Disconnected) => {}
+                Ok(Interruption::StaleToken) => match self.client.refresh_token(logins).await {
+                    Err(error) if !error.is_transient() => return error,
+                    _ => {}
+                },
+                Err(error) if self.is_transient(&error) => {}
+                Err(error) => return error,
             }
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
@@ -208,6 +212,12 @@ impl Driver {
         };
         self.shared.watchers.lock().disconnect();
 
+        // A single endpoint may be a load balancer, where a new connection can reach another member.
+        let lacks_leader = result.as_ref().is_err_and(|e| e.is(&api::Error::NoLeader));
+        if lacks_leader && client.pool.len() == 1 && route.conn.opened_at.elapsed() > REDIAL_AFTER {
+            route.conn.mark_lost();
+        }
+
         match result {
             Err(e) if client.redirect(&route, &e) => Ok(Interruption::Disconnected),
             Err(e) if client.token_source.should_refresh(&e) => Ok(Interruption::StaleToken),
@@ -224,6 +234,7 @@ impl Driver {
             // The server checks the stream's token again for each new watch.
             let tokens = &self.client.token_source;
             if response.created && tokens.should_refresh_for_watch(&response.cancel_reason) {
+                let _ = timeout(CHECKPOINT_TIMEOUT, self.checkpoint(&mut responses)).await;
                 return Ok(Interruption::StaleToken);
             }
 
@@ -236,6 +247,22 @@ impl Driver {
             }
         }
         Ok(Interruption::Disconnected)
+    }
+
+    /// Advances the idle watches to the present, so that a compaction since their last event does
+    /// not keep them from resuming on the next stream.
+    async fn checkpoint(&self, responses: &mut Stream<pb::WatchResponse>) {
+        if !self.shared.watchers.lock().request_progress_of_all() {
+            return;
+        }
+
+        while let Ok(Some(response)) = responses.next().await {
+            let is_progress = response.watch_id == ALL_WATCHES;
+            self.shared.watchers.lock().on_response(response);
+            if is_progress {
+                return;
+            }
+        }
     }
 
     /// Repeats progress requests, because a server ignores them while any watch is catching up.

@@ -8,6 +8,13 @@
 //!    └────── all have been read ──── Paused
 //! ```
 //!
+//! # Progress
+//! A server ignores a progress request if any watch on the stream starts at a future revision, as
+//! one does that has resumed in an idle cluster. If a request stays unanswered, such watches are
+//! *rewound*: they are created again at the present revision, and drop the events that are older
+//! than their own next revision.
+//!
+//! # Creation
 //! As in clientv3, only one create request is in flight at a time. A rejection has no watch ID, and
 //! Go's gRPC proxy ignores the IDs that a client chooses and may respond out of order.
 
@@ -28,7 +35,7 @@ use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 /// Size in bytes of a watch's unread responses above which it accepts no more.
 const UNREAD_BYTES_MAX: usize = 4 << 20;
 /// The watch ID of a response to a progress request, which applies to the whole stream.
-const ALL_WATCHES: i64 = -1;
+pub const ALL_WATCHES: i64 = -1;
 
 /// Identifies a watch within its [`Watchers`]. Unlike its ID on the server, it never changes.
 pub type Key = u64;
@@ -52,11 +59,21 @@ struct Link {
     unanswered_progress: u64,
     /// The watches to create, each with its start revision.
     queue: VecDeque<(Key, i64)>,
-    /// The watch whose create request is in flight.
-    creating: Option<(Key, i64)>,
+    /// The create request that is in flight.
+    creating: Option<Creation>,
     keys_by_id: HashMap<i64, Key>,
     /// The highest revision in any response header.
     revision: i64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Creation {
+    Watch {
+        key: Key,
+        start_revision: i64,
+    },
+    /// A watch that is canceled at once, and only serves to learn the server's revision.
+    RevisionCheck,
 }
 
 struct Watcher {
@@ -84,7 +101,7 @@ struct Active {
     id: i64,
     /// The start revision that the server was given.
     start_revision: i64,
-    /// Events before this revision are dropped, because the watch has been rewound.
+    /// For a rewound watch, the later revision from which it needs events. Otherwise 0.
     first_new_revision: i64,
     /// The server's revision when it created the watch.
     created_revision: i64,
@@ -232,7 +249,7 @@ impl Watchers {
 
         let request =
             pb::WatchCreateRequest { start_revision, ..self.watchers[&key].request.clone() };
-        link.creating = Some((key, start_revision));
+        link.creating = Some(Creation::Watch { key, start_revision });
         link.send(RequestUnion::CreateRequest(request));
     }
 
@@ -257,8 +274,15 @@ impl Watchers {
 
     fn on_created(&mut self, response: pb::WatchResponse) {
         let Some(link) = &mut self.link else { return };
-        let Some((key, start_revision)) = link.creating.take() else { return };
         let id = response.watch_id;
+        let (key, start_revision) = match link.creating.take() {
+            Some(Creation::Watch { key, start_revision }) => (key, start_revision),
+            Some(Creation::RevisionCheck) => {
+                link.cancel(id);
+                return self.rewind_to(response.revision());
+            }
+            None => return,
+        };
 
         // The watch may have been dropped while the request was in flight.
         let Some(watcher) = self.watchers.get_mut(&key) else { return link.cancel(id) };
@@ -295,7 +319,7 @@ impl Watchers {
 
         // A rewound watch does not need the revisions that it has already received.
         let next_revision = watcher.request.start_revision;
-        let is_rewound = active.first_new_revision > active.start_revision;
+        let is_rewound = active.first_new_revision > 0;
         if is_rewound && (1..=next_revision).contains(&response.compact_revision) {
             return self.restart(key, next_revision);
         }
@@ -350,7 +374,6 @@ impl Watchers {
             if watcher.progress == Progress::NeverRequested {
                 watcher.advance_past(response.revision());
             } else if watcher.unread_bytes <= UNREAD_BYTES_MAX {
-                watcher.progress = Progress::Answered;
                 watcher.deliver_progress(response.clone());
             }
         }
@@ -376,16 +399,32 @@ impl Watchers {
         let Some(link) = &mut self.link else { return true };
         link.request_progress();
 
-        // A server reports no progress on a stream where any watch starts at a future revision, as
-        // one does that has resumed in an idle cluster. Rewind those to the present.
-        let present = link.revision;
-        let is_ahead = |watcher: &Watcher| matches!(&watcher.state, State::Active(active) if active.start_revision > present);
-        let ahead = self.watchers.iter().filter(|(_, watcher)| present > 0 && is_ahead(watcher));
+        // The stream's last revision may be long past. A rewind to it would replace a healthy watch
+        // with one whose history has been compacted, so ask for the present first.
+        let ahead = self.watchers.values().find(|watcher| watcher.starts_after(link.revision));
+        if let (Some(ahead), None) = (ahead, link.creating) {
+            let request = pb::WatchCreateRequest { start_revision: 0, ..ahead.request.clone() };
+            link.creating = Some(Creation::RevisionCheck);
+            link.send(RequestUnion::CreateRequest(request));
+        }
+        true
+    }
+
+    /// Requests progress if any watch is active, and returns whether one is.
+    pub fn request_progress_of_all(&mut self) -> bool {
+        let Some(link) = self.link.as_mut().filter(|link| !link.keys_by_id.is_empty()) else {
+            return false;
+        };
+        link.request_progress();
+        true
+    }
+
+    fn rewind_to(&mut self, present: i64) {
+        let ahead = self.watchers.iter().filter(|(_, w)| present > 0 && w.starts_after(present));
         let ahead_keys: Vec<Key> = ahead.map(|(key, _)| *key).collect();
         for key in ahead_keys {
             self.restart(key, present);
         }
-        true
     }
 }
 
@@ -413,6 +452,10 @@ impl Link {
 }
 
 impl Watcher {
+    fn starts_after(&self, revision: i64) -> bool {
+        matches!(&self.state, State::Active(active) if active.start_revision > revision)
+    }
+
     /// Records that all events up to `revision` have been received.
     fn advance_past(&mut self, revision: i64) {
         let next_revision = &mut self.request.start_revision;
@@ -422,6 +465,9 @@ impl Watcher {
     /// Delivers a progress notification, unless it is behind the watch.
     fn deliver_progress(&mut self, response: pb::WatchResponse) {
         if response.revision() >= self.request.start_revision.saturating_sub(1) {
+            if self.progress == Progress::Requested {
+                self.progress = Progress::Answered;
+            }
             self.advance_past(response.revision());
             self.deliver(response);
         }
@@ -502,7 +548,10 @@ mod tests {
     }
 
     fn creating(watchers: &Watchers) -> Option<(Key, i64)> {
-        watchers.link.as_ref().unwrap().creating
+        match watchers.link.as_ref().unwrap().creating? {
+            Creation::Watch { key, start_revision } => Some((key, start_revision)),
+            Creation::RevisionCheck => None,
+        }
     }
 
     #[test]
@@ -540,6 +589,7 @@ mod tests {
         let key = create(&mut watchers, 11, 0, 10);
         watchers.request_progress(key);
         assert!(watchers.repeat_progress_request());
+        confirm(&mut watchers, 9, 10);
         assert_eq!(creating(&watchers), Some((key, 10)));
 
         confirm(&mut watchers, 1, 10);
@@ -551,6 +601,28 @@ mod tests {
         watchers.on_response(compacted);
         assert_eq!(read(&mut watchers, key), None);
         assert_eq!(creating(&watchers), Some((key, 11)));
+    }
+
+    #[test]
+    fn watch_is_not_rewound_once_the_server_has_passed_its_start() {
+        let mut watchers = connected();
+        let key = create(&mut watchers, 11, 0, 10);
+        watchers.request_progress(key);
+
+        assert!(watchers.repeat_progress_request());
+        confirm(&mut watchers, 1, 900);
+        assert!(matches!(watchers.watchers[&key].state, State::Active(Active { id: 0, .. })));
+    }
+
+    #[test]
+    fn progress_of_a_lagging_member_does_not_answer_a_request() {
+        let mut watchers = connected();
+        let key = create(&mut watchers, 101, 0, 98);
+        watchers.request_progress(key);
+
+        watchers.on_response(response(ALL_WATCHES, 98));
+        assert_eq!(read(&mut watchers, key), None);
+        assert!(watchers.repeat_progress_request());
     }
 
     #[test]

@@ -3,10 +3,11 @@
 use crate::fake::{Action, Call, FakeServer};
 use crate::support::{TIMEOUT, eventually};
 use oxetcd_client::pb::etcdserverpb as pb;
-use oxetcd_client::{Client, Config, Error};
+use oxetcd_client::{Client, Config, Election, Error};
 use prost::Message as _;
 use std::time::Duration;
 use tokio::time::timeout;
+use tokio_stream::StreamExt as _;
 
 /// Responds to any unary call with an empty message, and confirms watches.
 fn serve_normally((path, _): &Call, _: usize) -> Action {
@@ -131,13 +132,29 @@ async fn watch_that_requires_a_leader_fails_only_if_no_member_has_one() {
     let good = FakeServer::start(serve_normally).await;
     let client = Client::new(&config(&bad, &good)).unwrap().with_leader_required();
     while bad.count("Watch") == 0 {
-        drop(client.watch("a").await.unwrap());
+        client.watch("a").await.unwrap();
     }
 
     let also_bad = FakeServer::start(leaderless).await;
     let client = Client::new(&config(&bad, &also_bad)).unwrap().with_leader_required();
     let error = client.watch("a").await.unwrap_err();
     assert_eq!(error, Error::from_server_error(&api::Error::NoLeader));
+}
+
+#[tokio::test]
+async fn observer_behind_a_load_balancer_connects_again_if_its_member_has_no_leader() {
+    let balancer = FakeServer::start(|call, index| match call.0.ends_with("Watch") {
+        true => Action::Reject(api::Error::NoLeader),
+        false => serve_normally(call, index),
+    })
+    .await;
+    let mut observations = Election::observe(&balancer.client().await, "e");
+    observations.next().await.unwrap().unwrap();
+
+    tokio::select! {
+        observed = observations.next() => panic!("{observed:?}"),
+        () = eventually("a new connection", async || balancer.connections() > 1) => {}
+    }
 }
 
 /// Rejects all calls until a login has succeeded. The first `stuck_logins` never do.

@@ -6,6 +6,7 @@ use h2::server::SendResponse;
 use http::{HeaderMap, Request, Response};
 use oxetcd_client::{Client, Code, Config};
 use prost::Message;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
@@ -41,6 +42,7 @@ pub struct FakeServer {
     pub address: String,
     calls: Arc<Mutex<Vec<Call>>>,
     called: Arc<Notify>,
+    connections: Arc<AtomicUsize>,
 }
 
 impl FakeServer {
@@ -50,12 +52,19 @@ impl FakeServer {
     ) -> FakeServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to loopback");
         let address = listener.local_addr().expect("listener is bound").to_string();
-        let fake = FakeServer { address, calls: Arc::default(), called: Arc::new(Notify::new()) };
+        let fake = FakeServer {
+            address,
+            calls: Arc::default(),
+            called: Arc::new(Notify::new()),
+            connections: Arc::default(),
+        };
 
         let calls = fake.calls.clone();
         let called = fake.called.clone();
+        let connections = fake.connections.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
+                connections.fetch_add(1, Ordering::Relaxed);
                 tokio::spawn(serve(stream, handler.clone(), calls.clone(), called.clone()));
             }
         });
@@ -67,6 +76,11 @@ impl FakeServer {
     pub async fn client(&self) -> Client {
         let config = Config { endpoints: vec![self.address.clone()], ..Config::default() };
         Client::connect(config).await.expect("create client")
+    }
+
+    /// Returns the number of connections accepted so far.
+    pub fn connections(&self) -> usize {
+        self.connections.load(Ordering::Relaxed)
     }
 
     /// Returns the calls received so far.

@@ -1,7 +1,9 @@
 //! Tests watches that share a stream, against both servers.
 
 use crate::support::{TIMEOUT, both_servers, serve_with};
-use oxetcd_client::{Mutex, Session};
+use oxetcd_client::{Client, Config, Mutex, Session};
+use oxetcd_e2e::paths::go_etcd;
+use std::time::Duration;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
@@ -99,4 +101,28 @@ async fn rejected_watch_does_not_affect_the_others() {
         client.put("a", "").await.unwrap();
         assert_eq!(watch.next_events().await.unwrap().len(), 1);
     }
+}
+
+#[tokio::test]
+async fn idle_watch_survives_a_compaction_and_the_new_token_of_another_watch() {
+    let Some(binary) = go_etcd("3.7") else { return };
+    let flags = ["--auth-token-ttl=1"];
+    let (_dir, _server, anonymous) = serve_with("watch-token", &binary, &flags).await;
+    anonymous.user_add("root", "secret").await.unwrap();
+    anonymous.user_grant_role("root", "root").await.unwrap();
+    anonymous.auth_enable().await.unwrap();
+
+    let user = Some(("root".into(), "secret".into()));
+    let client = Client::new(&Config { user, ..Config::new(anonymous.endpoints()) }).unwrap();
+    client.put("b", "").await.unwrap();
+    let mut idle = client.watch("a").await.unwrap();
+    client.put("b", "").await.unwrap();
+    client.compact(client.put("b", "").await.unwrap().revision()).await.unwrap();
+
+    // The token expires, which Go etcd notices only when the stream gets another watch.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let _other = client.watch("c").await.unwrap();
+
+    client.put("a", "").await.unwrap();
+    assert_eq!(idle.next_events().await.unwrap().len(), 1);
 }
