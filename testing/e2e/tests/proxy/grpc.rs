@@ -803,44 +803,45 @@ async fn move_leader_works_through_proxy_connected_to_follower() {
     }
 }
 
-/// Only keepalive pings let the proxy detect a hung member, because the connection stays open and
-/// an idle watch expects no traffic.
 #[tokio::test(flavor = "multi_thread")]
-async fn keepalive_moves_watches_off_hung_member() {
+async fn idle_watch_moves_off_hung_member() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::for_cluster("proxy-hung");
+    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], &dir.join("cluster"), &[]);
+    let proxy = proxy(&cluster.urls().join(","), &[]);
+    let mut stream = watch(&Wire::connect(&proxy.url()).await, request::watch("key", "")).await;
+
+    let watchers = |n: usize| metric(&cluster.server(n).client_address(), "/metrics", WATCHERS);
+    let hanging = crate::tools::wait_until("the watch", || (0..3).find(|n| watchers(*n) == 1.0));
+    cluster.server(hanging).pause();
+
+    let revision = put_with_retry(&cluster.retrying((hanging + 1) % 3), 1).await;
+    assert!(revisions(&mut stream, 1).await[0] <= revision);
+}
+
+/// With one endpoint, only keepalive pings let the proxy detect a hung member.
+#[tokio::test(flavor = "multi_thread")]
+async fn keepalive_fails_calls_to_hung_member() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("proxy-pings");
-    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], &dir.join("cluster"), &[]);
-    let all = [cluster.url(0), cluster.url(1), cluster.url(2)].join(",");
+    let cluster = TestCluster::bootstrap(&[oxetcd_binary()], &dir.join("cluster"), &[]);
     let pings = ["--dial-keepalive-time=10s", "--dial-keepalive-timeout=3s"];
-    let without_pings = proxy(&all, &[]);
-    let watchers = |n: usize| metric(&cluster.server(n).client_address(), "/metrics", WATCHERS);
-    let other = Wire::connect(&without_pings.url()).await;
-    let mut stuck_watch = watch(&other, request::watch("key", "")).await;
-    let deadline = Instant::now() + TIMEOUT;
-    // The test needs the proxy with keepalive pings and the one without to watch on the same
-    // member. Each uses the member that responds first, so restart the pinging proxy until they
-    // match.
-    let (_pinging, mut moving_watch, hanging) = loop {
-        assert!(Instant::now() < deadline, "the two proxies never chose the same member");
-        let pinging = proxy(&all, &pings);
-        let mut moving_watch =
-            watch(&Wire::connect(&pinging.url()).await, request::watch("key", "")).await;
-        let revision = put_with_retry(&other, 0).await;
-        for stream in [&mut stuck_watch, &mut moving_watch] {
-            while revisions(stream, 1).await.last() != Some(&revision) {}
+    let proxies = [proxy(&cluster.url(0), &pings), proxy(&cluster.url(0), &[])];
+
+    let pinging = Wire::connect(&proxies[0].url()).await;
+    let without_pings = Wire::connect(&proxies[1].url()).await;
+    for client in [&without_pings, &pinging] {
+        put_with_retry(client, 0).await;
+    }
+
+    cluster.server(0).pause();
+    let put = request::put("key", "");
+    tokio::select! {
+        failed = pinging.unary::<_, pb::PutResponse>(request::PUT, &put) => {
+            assert_eq!(failed.unwrap_err().code(), tonic::Code::Unavailable);
         }
-        if let Some(host) = (0..3).find(|n| watchers(*n) == 2.0) {
-            break (pinging, moving_watch, host);
-        }
-    };
-    cluster.server(hanging).pause();
-    let revision = put_with_retry(&cluster.retrying((hanging + 1) % 3), 1).await;
-    assert!(revisions(&mut moving_watch, 1).await[0] <= revision);
-    let response: Result<Option<pb::WatchResponse>, _> =
-        stuck_watch.next_within(Duration::from_millis(100)).await;
-    assert!(response.is_err(), "{response:?}");
-    cluster.server(hanging).signal(Signal::CONT);
-    assert!(revisions(&mut stuck_watch, 1).await[0] <= revision);
+        ended = without_pings.unary::<_, pb::PutResponse>(request::PUT, &put) => panic!("{ended:?}"),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
