@@ -65,7 +65,8 @@ pub struct Grant {
     pub held_revision: i64,
 }
 
-/// The result of the key's deletion, or `None` while it is held.
+/// `None` while the key is held, `Ok` once it is gone, or the error that keeps the task from
+/// reading or deleting it.
 type Released = Option<Result<(), Error>>;
 
 /// A lock or leadership that is held. Dropping it makes the task release the key.
@@ -341,6 +342,11 @@ impl Task {
             match self.status(contender).await {
                 Ok(QueueStatus::Removed) => return,
                 Ok(QueueStatus::First(header)) => revision = revision_of(header),
+                // The holder must assume the worst if it may no longer read its own key.
+                Err(error) if !error.is_transient() => {
+                    self.released.send_replace(Some(Err(error)));
+                    sleep(RECHECK_DELAY).await;
+                }
                 Ok(QueueStatus::Waiting(_)) | Err(_) => sleep(RETRY_DELAY).await,
             }
         }

@@ -135,8 +135,8 @@ impl LeaderGuard {
         self.0.is_owner()
     }
 
-    /// Completes when another candidate may lead, because the session has ended or the key was
-    /// deleted.
+    /// Completes when another candidate may lead, because the session has ended, the key was
+    /// deleted, or the client may no longer read it.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 /// A named distributed lock. Contenders get it in the order of their arrival.
 ///
 /// It excludes other sessions, and also other tasks of the same session. It is not reentrant.
+/// Every key under `<name>/` counts as a contender, so store no data there, and do not nest names.
 ///
 /// A holder can lose the lock at any time, for example if its process pauses for a whole TTL. Guard
 /// writes to etcd with [`MutexGuard::is_owner`], and other writes with [`MutexGuard::revision`].
@@ -126,8 +127,8 @@ impl MutexGuard {
         self.0.is_owner()
     }
 
-    /// Completes when another contender may hold the lock, because the session has ended or the key
-    /// was deleted.
+    /// Completes when another contender may hold the lock, because the session has ended, the key
+    /// was deleted, or the client may no longer read it.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {

@@ -89,8 +89,9 @@ impl Session {
         self.renewals.valid_until()
     }
 
-    /// Completes when the session is closed, its lease is gone, or the lease may have expired
-    /// because the cluster was unreachable for a whole TTL. The session never recovers from that.
+    /// Completes when the session is closed, a renewal finds that its lease is gone, or the lease
+    /// may have expired because the cluster was unreachable for a whole TTL. The session never
+    /// recovers from that.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {

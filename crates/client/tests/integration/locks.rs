@@ -223,6 +223,18 @@ async fn deposed_leader_can_neither_proclaim_nor_depose_its_successor() {
     assert_eq!(observe().await.unwrap(), "two");
 }
 
+#[tokio::test]
+async fn guard_is_lost_once_it_may_not_read_its_key() {
+    let (_dir, _server, anonymous) = serve("lock-forbidden").await;
+    let session = Session::new(&anonymous, 600).await.unwrap();
+    let guard = Mutex::new(&session, "l").lock().await.unwrap();
+
+    anonymous.user_add("root", "secret").await.unwrap();
+    anonymous.user_grant_role("root", "root").await.unwrap();
+    anonymous.auth_enable().await.unwrap();
+    timeout(Duration::from_secs(120), guard.lost()).await.unwrap();
+}
+
 /// A waiter's watch resumes from an old revision after a reconnect. The waiter must keep its queue
 /// position even if that revision was compacted.
 #[tokio::test]
