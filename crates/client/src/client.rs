@@ -408,8 +408,10 @@ impl Client {
     }
 }
 
-/// Returns the time `timeout` from now. Very long timeouts are shortened, so that it exists.
+/// The longest timeout: a century. Adding a longer one to the current time could overflow.
+pub(crate) const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+/// Returns the time `timeout` from now.
 pub(crate) fn deadline_after(timeout: Duration) -> Instant {
-    const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-    Instant::now() + timeout.min(CENTURY)
+    Instant::now() + timeout.min(FOREVER)
 }

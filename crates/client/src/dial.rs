@@ -7,6 +7,7 @@
 //! port may be unresponsive.
 
 use crate::cause::Cause;
+use crate::client::{FOREVER, deadline_after};
 use crate::config::{Address, Config, TlsClient};
 use crate::health::Health;
 use hyper_util::rt::TokioIo;
@@ -192,7 +193,7 @@ pub async fn dial(
 ) -> Result<Connection, DialError> {
     let address = &Address::parse(name);
     let started = Instant::now();
-    let deadline = crate::client::deadline_after(timeout);
+    let deadline = deadline_after(timeout);
 
     // As in grpc-go, if the first configured endpoint bypasses `HTTPS_PROXY`, for example because
     // `NO_PROXY` lists it, all endpoints bypass the proxy.
@@ -306,7 +307,7 @@ fn keepalive(config: &Config) -> Option<(Duration, Duration)> {
         Duration::ZERO => KEEPALIVE_TIMEOUT_DEFAULT,
         timeout => timeout,
     };
-    Some((interval.max(KEEPALIVE_MIN), timeout))
+    Some((interval.clamp(KEEPALIVE_MIN, FOREVER), timeout.min(FOREVER)))
 }
 
 /// Returns the proxy for `host:port`. grpc-go uses `HTTPS_PROXY` for plaintext connections too, and

@@ -124,3 +124,18 @@ async fn debug_output_has_no_password_or_token() {
         assert!(!text.contains("hunter2") && !text.contains(&as_bytes), "{text}");
     }
 }
+
+#[tokio::test]
+async fn longest_durations_mean_no_limit() {
+    let (_dir, server, _) = serve("longest").await;
+    let config = Config {
+        dial_timeout: Duration::MAX,
+        keepalive_time: Some(Duration::MAX),
+        keepalive_timeout: Duration::MAX,
+        connect_wait: Some(Duration::MAX),
+        request_timeout: Some(Duration::MAX),
+        sync_interval: Some(Duration::MAX),
+        ..Config::new([server.client_address()])
+    };
+    Client::connect(config).await.unwrap().get("a").await.unwrap();
+}
