@@ -19,7 +19,8 @@ use tokio::time::{Sleep, sleep_until};
 /// A watch on a key or a range of keys. Dropping it cancels the watch.
 ///
 /// It moves to another member if its own disconnects, stops responding or loses its leader. No
-/// event is then lost or repeated.
+/// event is then lost or repeated. It fails instead if the cluster has compacted revisions that it
+/// has not seen, which for an idle watch are those of about the last five seconds.
 ///
 /// Read it with [`Watch::next_events`], or as a [`Stream`](futures_util::Stream) of responses with
 /// events or progress. That stream ends only after it has yielded an error.

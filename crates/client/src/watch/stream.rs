@@ -7,6 +7,7 @@ use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -23,6 +24,10 @@ const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// Delay before an unanswered progress request is repeated. It doubles up to the maximum.
 const PROGRESS_DELAY_MIN: Duration = Duration::from_millis(100);
 const PROGRESS_DELAY_MAX: Duration = Duration::from_secs(3);
+/// Interval between checkpoints. It doubles up to the maximum while they get no response, because
+/// Go's gRPC proxy logs an error for each one.
+const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(5);
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Time for which a stream that is about to be replaced waits for a progress notification.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum age of a connection that is replaced because its member has no leader.
@@ -170,6 +175,7 @@ impl Driver {
         let error = tokio::select! {
             error = self.stay_connected() => error,
             never = self.repeat_progress_requests() => match never {},
+            never = self.checkpoint_periodically() => match never {},
         };
         self.shared.watchers.lock().fail(error);
     }
@@ -212,7 +218,7 @@ impl Driver {
         };
         self.shared.watchers.lock().disconnect();
 
-        // A single endpoint may be a load balancer, where a new connection can reach another member.
+        // Behind a load balancer, a new connection can reach another member.
         let lacks_leader = result.as_ref().is_err_and(|e| e.is(&api::Error::NoLeader));
         if lacks_leader && client.pool.len() == 1 && route.conn.opened_at.elapsed() > REDIAL_AFTER {
             route.conn.mark_lost();
@@ -234,7 +240,7 @@ impl Driver {
             // The server checks the stream's token again for each new watch.
             let tokens = &self.client.token_source;
             if response.created && tokens.should_refresh_for_watch(&response.cancel_reason) {
-                let _ = timeout(CHECKPOINT_TIMEOUT, self.checkpoint(&mut responses)).await;
+                let _ = timeout(CHECKPOINT_TIMEOUT, self.last_checkpoint(&mut responses)).await;
                 return Ok(Interruption::StaleToken);
             }
 
@@ -251,7 +257,7 @@ impl Driver {
 
     /// Advances the idle watches to the present, so that a compaction since their last event does
     /// not keep them from resuming on the next stream.
-    async fn checkpoint(&self, responses: &mut Stream<pb::WatchResponse>) {
+    async fn last_checkpoint(&self, responses: &mut Stream<pb::WatchResponse>) {
         if !self.shared.watchers.lock().request_progress_of_all() {
             return;
         }
@@ -265,8 +271,21 @@ impl Driver {
         }
     }
 
+    async fn checkpoint_periodically(&self) -> Infallible {
+        let mut interval = CHECKPOINT_INTERVAL_MIN;
+        loop {
+            sleep(interval).await;
+
+            let was_answered = self.shared.watchers.lock().checkpoint();
+            interval = match was_answered {
+                true => CHECKPOINT_INTERVAL_MIN,
+                false => CHECKPOINT_INTERVAL_MAX.min(2 * interval),
+            };
+        }
+    }
+
     /// Repeats progress requests, because a server ignores them while any watch is catching up.
-    async fn repeat_progress_requests(&self) -> std::convert::Infallible {
+    async fn repeat_progress_requests(&self) -> Infallible {
         loop {
             self.shared.progress_requested.notified().await;
 

@@ -9,6 +9,9 @@
 //! ```
 //!
 //! # Progress
+//! An idle watch would resume at an old revision, which may have been compacted. Periodic progress
+//! requests, called *checkpoints*, keep that revision recent.
+//!
 //! A server ignores a progress request if any watch on the stream starts at a future revision, as
 //! one does that has resumed in an idle cluster. If a request stays unanswered, such watches are
 //! *rewound*: they are created again at the present revision, and drop the events that are older
@@ -28,12 +31,17 @@ use prost::Message as _;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 
 /// Size in bytes of a watch's unread responses above which it accepts no more.
 const UNREAD_BYTES_MAX: usize = 4 << 20;
+/// Time without events after which a watch is advanced by progress that it has not requested.
+/// Before version 3.5.13, Go etcd reports progress even to a watch that is still catching up.
+const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// The watch ID of a response to a progress request, which applies to the whole stream.
 pub const ALL_WATCHES: i64 = -1;
 
@@ -57,6 +65,8 @@ struct Link {
     progress_requests: mpsc::Sender<pb::WatchRequest>,
     /// Number of progress requests without a response. The server may have ignored them.
     unanswered_progress: u64,
+    /// Whether a progress response has arrived since the last checkpoint.
+    has_progressed: bool,
     /// The watches to create, each with its start revision.
     queue: VecDeque<(Key, i64)>,
     /// The create request that is in flight.
@@ -107,6 +117,8 @@ struct Active {
     created_revision: i64,
     /// Number of progress responses that may still arrive for requests that preceded the creation.
     stale_progress: u64,
+    /// When the watch was created or last received events.
+    active_at: Instant,
     /// The events of a response whose last fragment is missing.
     fragments: Vec<Event>,
 }
@@ -114,8 +126,10 @@ struct Active {
 /// Whether a reader is interested in the responses to progress requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
-    NeverRequested,
+    Unwanted,
     Requested,
+    /// Until the next checkpoint, later responses are delivered too. The first one may have been
+    /// the response to an earlier request.
     Answered,
 }
 
@@ -129,7 +143,7 @@ impl Watchers {
             request: pb::WatchCreateRequest { watch_id: 0, ..request },
             state: State::Queued,
             is_confirmed: false,
-            progress: Progress::NeverRequested,
+            progress: Progress::Unwanted,
             unread: VecDeque::new(),
             unread_bytes: 0,
             waker: None,
@@ -202,6 +216,7 @@ impl Watchers {
             requests,
             progress_requests,
             unanswered_progress: 0,
+            has_progressed: true,
             queue: queued.map(|(key, watcher)| (*key, watcher.request.start_revision)).collect(),
             creating: None,
             keys_by_id: HashMap::new(),
@@ -295,6 +310,7 @@ impl Watchers {
             first_new_revision: if start_revision < next_revision { next_revision } else { 0 },
             created_revision: response.revision(),
             stale_progress: link.unanswered_progress,
+            active_at: Instant::now(),
             fragments: Vec::new(),
         });
         if response.canceled {
@@ -337,6 +353,7 @@ impl Watchers {
         }
 
         // Deliver only whole responses, so that a disconnect between fragments loses no events.
+        active.active_at = Instant::now();
         active.fragments.append(&mut response.events);
         if response.fragment {
             return;
@@ -348,7 +365,7 @@ impl Watchers {
 
         response.events.retain(|event| revision_of(event) >= active.first_new_revision);
         if let Some(last) = response.events.last() {
-            watcher.advance_past(revision_of(last));
+            watcher.request.start_revision = revision_of(last).saturating_add(1);
             watcher.deliver(response);
         }
     }
@@ -357,6 +374,7 @@ impl Watchers {
     fn on_progress(&mut self, response: &pb::WatchResponse) {
         let Some(link) = &mut self.link else { return };
         link.unanswered_progress = link.unanswered_progress.saturating_sub(1);
+        link.has_progressed = true;
 
         for watcher in self.watchers.values_mut() {
             let State::Active(active) = &mut watcher.state else { continue };
@@ -371,8 +389,10 @@ impl Watchers {
                 continue;
             }
 
-            if watcher.progress == Progress::NeverRequested {
-                watcher.advance_past(response.revision());
+            if watcher.progress == Progress::Unwanted {
+                if active.active_at.elapsed() >= IDLE_AFTER {
+                    watcher.advance_past(response.revision());
+                }
             } else if watcher.unread_bytes <= UNREAD_BYTES_MAX {
                 watcher.deliver_progress(response.clone());
             }
@@ -396,7 +416,27 @@ impl Watchers {
         if !self.watchers.values().any(is_waiting) {
             return false;
         }
-        let Some(link) = &mut self.link else { return true };
+        self.insist_on_progress();
+        true
+    }
+
+    /// Starts a checkpoint. Returns whether the server has responded to the previous one.
+    pub fn checkpoint(&mut self) -> bool {
+        for watcher in self.watchers.values_mut() {
+            if watcher.progress == Progress::Answered {
+                watcher.progress = Progress::Unwanted;
+            }
+        }
+
+        self.insist_on_progress();
+        self.link.as_mut().is_none_or(|link| std::mem::take(&mut link.has_progressed))
+    }
+
+    /// Requests progress, and starts to rewind the watches that may prevent a response.
+    fn insist_on_progress(&mut self) {
+        let Some(link) = self.link.as_mut().filter(|link| !link.keys_by_id.is_empty()) else {
+            return;
+        };
         link.request_progress();
 
         // The stream's last revision may be long past. A rewind to it would replace a healthy watch
@@ -407,7 +447,6 @@ impl Watchers {
             link.creating = Some(Creation::RevisionCheck);
             link.send(RequestUnion::CreateRequest(request));
         }
-        true
     }
 
     /// Requests progress if any watch is active, and returns whether one is.
@@ -574,6 +613,7 @@ mod tests {
         let first = create(&mut watchers, 0, 0, 10);
         watchers.request_progress(first);
         let replaying = create(&mut watchers, 3, 1, 10);
+        watchers.request_progress(replaying);
 
         watchers.on_response(response(ALL_WATCHES, 10));
         assert_eq!(read(&mut watchers, first).unwrap().revision(), 10);
@@ -623,6 +663,23 @@ mod tests {
         watchers.on_response(response(ALL_WATCHES, 98));
         assert_eq!(read(&mut watchers, key), None);
         assert!(watchers.repeat_progress_request());
+    }
+
+    #[test]
+    fn checkpoint_silently_advances_only_idle_watches() {
+        let mut watchers = connected();
+        let idle = create(&mut watchers, 0, 0, 10);
+        let replaying = create(&mut watchers, 3, 1, 10);
+        if let State::Active(active) = &mut watchers.watchers.get_mut(&idle).unwrap().state {
+            active.active_at -= IDLE_AFTER;
+        }
+
+        watchers.checkpoint();
+        put(&mut watchers, 1, 3, 0);
+        watchers.on_response(response(ALL_WATCHES, 20));
+
+        assert_eq!((watchers.next_revision(idle), watchers.next_revision(replaying)), (21, 4));
+        assert_eq!(read(&mut watchers, idle), None);
     }
 
     #[test]

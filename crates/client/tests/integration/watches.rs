@@ -3,6 +3,7 @@
 use crate::support::{TIMEOUT, both_servers, serve_with};
 use oxetcd_client::{Client, Config, Mutex, Session};
 use oxetcd_e2e::paths::go_etcd;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
@@ -125,4 +126,27 @@ async fn idle_watch_survives_a_compaction_and_the_new_token_of_another_watch() {
 
     client.put("a", "").await.unwrap();
     assert_eq!(idle.next_events().await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn idle_watch_resumes_after_a_compaction_that_preceded_its_checkpoint() {
+    let resume = async |binary: PathBuf| {
+        let (_dir, server, client) = serve_with("watch-checkpoint", &binary, &[]).await;
+        let mut idle = client.watch("a").start_revision(2).await.unwrap();
+        client.put("b", "").await.unwrap();
+        client.compact(client.put("b", "").await.unwrap().revision()).await.unwrap();
+
+        // Checkpoints are invisible, so wait for two of them.
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        let mut launch = server.launch().clone();
+        server.kill();
+        let _server = launch.start();
+
+        while client.put("a", "").await.is_err() {}
+        timeout(TIMEOUT, idle.next_events()).await.unwrap().unwrap();
+    };
+
+    for binary in both_servers() {
+        resume(binary).await;
+    }
 }
