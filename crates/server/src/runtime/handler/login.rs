@@ -189,11 +189,14 @@ mod tests {
             (Request::UserChangePassword(change), Some("secret")),
         ] {
             assert_eq!(new_password(&request), hashed);
-            let proposed = format!("{:?}", with_hash(request, hashed.map(|_| "hash".into())));
-            assert!(
-                !proposed.contains("secret") && proposed.contains("hash\"") == hashed.is_some(),
-                "{proposed}"
-            );
+
+            let (password, hash) = match with_hash(request, hashed.map(|_| "hash".into())) {
+                Request::UserAdd(add) => (add.password, add.hashed_password),
+                Request::UserChangePassword(change) => (change.password, change.hashed_password),
+                other => panic!("{other:?}"),
+            };
+            assert_eq!(password, "");
+            assert_eq!(hash == "hash", hashed.is_some());
         }
     }
 }
