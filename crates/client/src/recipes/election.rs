@@ -136,7 +136,7 @@ impl LeaderGuard {
     }
 
     /// Completes when another candidate may lead, because the session has ended, the key was
-    /// deleted, or the client may no longer read it.
+    /// deleted, or the server refuses to let the client check that.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

@@ -128,7 +128,7 @@ impl MutexGuard {
     }
 
     /// Completes when another contender may hold the lock, because the session has ended, the key
-    /// was deleted, or the client may no longer read it.
+    /// was deleted, or the server refuses to let the client check that.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {

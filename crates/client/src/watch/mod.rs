@@ -20,7 +20,7 @@ use tokio::time::{Sleep, sleep_until};
 ///
 /// It moves to another member if its own disconnects, stops responding or loses its leader. No
 /// event is then lost or repeated. It fails instead if the cluster has compacted revisions that it
-/// has not seen, which for an idle watch are those of about the last five seconds.
+/// has not seen, which for an idle watch are those of at most the last ten seconds.
 ///
 /// Read it with [`Watch::next_events`], or as a [`Stream`](futures_util::Stream) of responses with
 /// events or progress. That stream ends only after it has yielded an error.
