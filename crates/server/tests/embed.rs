@@ -2,6 +2,7 @@
 //! it was.
 #![cfg(target_os = "linux")]
 
+use client::pb::etcdserverpb as pb;
 use client::pb::oxetcdpb::{ActivityRequest, RecoverRequest, SizeRequest};
 use client::{Client, Config, ServerError};
 use oxetcd_server::{Builder, Error, Server};
@@ -261,6 +262,21 @@ fn client_reaches_a_tls_listener() {
     });
 }
 
+/// Opens a watch that blocks its stream if it is not read. A [`client::Watch`] would pause instead.
+async fn raw_watch(
+    client: &Client,
+    key: &'static str,
+) -> Result<client::Stream<pb::WatchResponse>, client::Error> {
+    let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    let requests = futures_util::stream::iter([pb::WatchRequest { request_union }]);
+
+    let method = client::Method { path: "/etcdserverpb.Watch/Watch", repeatable: true };
+    let mut responses = client.stream(method, requests).await?;
+    responses.next().await?;
+    Ok(responses)
+}
+
 #[test]
 fn usage_service_counts_traffic_and_requires_root() {
     run(async {
@@ -291,12 +307,12 @@ fn usage_service_counts_traffic_and_requires_root() {
         }
 
         let root = login("root").await?;
-        let mut watch = root.watch("/a/b/1").await?;
+        let mut watch = raw_watch(&root, "/a/b/1").await?;
         assert!(root.send(ActivityRequest {}).await?.clients.is_empty());
         for key in ["/a/b/1", "/a/b/1", "/a/b/2", "/a/c"] {
             root.put(key, "hunter2...".repeat(1000)).await?;
         }
-        watch.next_events().await?;
+        watch.next().await?;
 
         let report = root.send(ActivityRequest {}).await?;
         let client = &report.clients[0];
