@@ -628,8 +628,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
                 this.unread.clear();
 
                 this.close(GoAway::OUT_OF_MEMORY, LINGER);
-                // Only HTTP/2 has a GOAWAY frame; any other connection fails at once.
+                // Only HTTP/2 has a GOAWAY frame; any other connection fails at once. Its writes
+                // must fail too, or its handler would report the request as malformed.
                 if this.closing.is_none() {
+                    this.reservation.owner().evict();
                     return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
                 }
             }
