@@ -99,10 +99,10 @@ impl Client {
 
         let mut part = path.as_os_str().to_owned();
         part.push(".part");
-        let part = PartFile(part.into());
+        let part = PartFile { path: part.into(), is_renamed: false };
 
-        let saved = self.save_part(&part.0).await?;
-        std::fs::rename(&part.0, path)?;
+        let saved = self.save_part(&part.path).await?;
+        part.rename_to(path)?;
         sync_directory_of(path)?;
         Ok(saved)
     }
@@ -116,12 +116,26 @@ impl Client {
     }
 }
 
-/// The path of a download in progress. Dropping it deletes the file, unless that has been renamed.
-struct PartFile(std::path::PathBuf);
+/// A download in progress. Dropping it deletes the file.
+struct PartFile {
+    path: std::path::PathBuf,
+    /// Once this is set, a file at `path` belongs to another download.
+    is_renamed: bool,
+}
+
+impl PartFile {
+    fn rename_to(mut self, target: &Path) -> io::Result<()> {
+        std::fs::rename(&self.path, target)?;
+        self.is_renamed = true;
+        Ok(())
+    }
+}
 
 impl Drop for PartFile {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
+        if !self.is_renamed {
+            let _ = std::fs::remove_file(&self.path);
+        }
     }
 }
 
