@@ -12,10 +12,9 @@
 //! An idle watch would resume at an old revision, which may have been compacted. Periodic progress
 //! requests, called *checkpoints*, keep that revision recent.
 //!
-//! A server ignores a progress request if any watch on the stream starts at a future revision, as
-//! one does that has resumed in an idle cluster. If a request stays unanswered, such watches are
-//! *rewound*: they are created again at the present revision, and drop the events that are older
-//! than their own next revision.
+//! A server ignores a progress request if any watch on the stream starts at a future revision. A
+//! watch that resumes in an idle cluster does that. Such watches are therefore *rewound*: they are
+//! created again at the present revision, and drop the events that precede their own start.
 //!
 //! # Creation
 //! As in clientv3, only one create request is in flight at a time. A rejection has no watch ID, and
@@ -434,10 +433,10 @@ impl Watchers {
 
     /// Requests progress, and starts to rewind the watches that may prevent a response.
     fn insist_on_progress(&mut self) {
-        let Some(link) = self.link.as_mut().filter(|link| !link.keys_by_id.is_empty()) else {
+        if !self.request_progress_of_all() {
             return;
-        };
-        link.request_progress();
+        }
+        let Some(link) = &mut self.link else { return };
 
         // The stream's last revision may be long past. A rewind to it would replace a healthy watch
         // with one whose history has been compacted, so ask for the present first.
