@@ -57,7 +57,8 @@ impl Error {
     /// The client never sends such a write again. To do so yourself, make it a transaction with a
     /// comparison that fails the second time.
     ///
-    /// `false` is a guarantee, so the result is `true` in case of doubt.
+    /// The result is `true` in case of doubt, so you can rely on `false`. The only exception is
+    /// [`Client::member_promote`](crate::Client::member_promote).
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {

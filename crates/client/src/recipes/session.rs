@@ -58,8 +58,10 @@ impl Session {
     /// Creates a session on an existing lease (clientv3's `WithLease`).
     ///
     /// The session takes over the lease's keys in locks and elections, so a restarted process gets
-    /// back what it held, with the same fencing token. For the same reason, two processes must
-    /// never use one lease at the same time: both would hold its locks.
+    /// back what it held, with the same fencing token.
+    ///
+    /// Give a lease to another process only after this one has exited. Otherwise both could hold
+    /// its locks, and the cleanup tasks of this process could delete the other's keys.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {

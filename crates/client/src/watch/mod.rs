@@ -20,7 +20,8 @@ use tokio::time::{Sleep, sleep_until};
 ///
 /// It moves to another member if its own disconnects, stops responding or loses its leader. No
 /// event is then lost or repeated. It fails instead if the cluster has compacted revisions that it
-/// has not seen, which for an idle watch are those of at most the last ten seconds.
+/// has not seen. Progress requests normally keep an idle watch within ten seconds of the present,
+/// but Go's gRPC proxy does not respond to them.
 ///
 /// Read it with [`Watch::next_events`], or as a [`Stream`](futures_util::Stream) of responses with
 /// events or progress. That stream ends only after it has yielded an error.
