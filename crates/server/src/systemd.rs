@@ -1,5 +1,6 @@
-//! Notifications for systemd (`sd_notify`).
+//! Notifications for systemd (`sd_notify`): the progress of a start, readiness and the watchdog.
 
+use disk::RealDisk;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -7,11 +8,18 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-/// Interval between the reports of a member that is starting.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// How far each report extends the start timeout. It spans several intervals, in case the machine
-/// is overloaded.
-const TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
+/// Longest time between two reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Amount of file I/O that counts as progress. A member that only waits writes far less, such as a
+/// vote in each election.
+const PROGRESS_BYTES: u64 = 1 << 20;
+/// How long a start may continue after its last progress.
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
+/// The variables that can hold the watchdog's timeout in microseconds, in order of precedence.
+///
+/// systemd sets the first from `WatchdogSec`, and would then also kill a Go etcd that runs in the
+/// same unit after a rollback. With the second, the member turns the watchdog on itself.
+const WATCHDOG_VARIABLES: [&str; 2] = ["WATCHDOG_USEC", "OXETCD_WATCHDOG_USEC"];
 
 /// How far a member has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,44 +32,145 @@ pub enum Startup {
     Ready,
 }
 
-/// Starts a thread that tells systemd what a starting member waits for, and extends the start
-/// timeout meanwhile. Send it each new stage. Returns `None` if `NOTIFY_SOCKET` is unset.
-///
-/// Without these reports, systemd kills a member that waits for a quorum after `TimeoutStartSec`.
-pub fn report_startup() -> Option<mpsc::Sender<Startup>> {
-    let socket = notify_socket()?;
-    let (sender, stages) = mpsc::channel();
-
-    let report = move || {
-        if let Err(e) = report_stages(&socket, &stages) {
-            tracing::warn!(error = %e, "failed to notify systemd for readiness");
-        }
-    };
-    std::thread::Builder::new().name("systemd".into()).spawn(report).ok()?;
-    Some(sender)
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Reached(Startup),
+    Live,
 }
 
-fn report_stages(socket: &OsStr, stages: &mpsc::Receiver<Startup>) -> io::Result<()> {
-    let mut stage = Startup::Booting;
+/// A handle to the thread that notifies systemd. Its methods never block.
+///
+/// The thread extends `TimeoutStartSec` while the member reads or writes its files, because a large
+/// database can take any time. It does not while the member only waits, as for a quorum, because
+/// the machine's boot and the package manager wait for the start too.
+#[derive(Clone, Debug)]
+pub struct Notifier {
+    events: mpsc::Sender<Event>,
+    liveness_interval: Option<Duration>,
+}
 
-    while stage != Startup::Ready {
-        match stages.recv_timeout(PROGRESS_INTERVAL) {
-            Ok(next) => stage = next,
-            Err(RecvTimeoutError::Disconnected) => return Ok(()),
-            Err(RecvTimeoutError::Timeout) => {
-                let status = match stage {
-                    Startup::Booting => "Joining the cluster or reading the data directory",
-                    _ => "Waiting for a quorum of the members, or catching up with them",
-                };
-                let extension = TIMEOUT_EXTENSION.as_micros();
-                // An error that persists is reported for the last notification.
-                let _ =
-                    notify(socket, &format!("STATUS={status}\nEXTEND_TIMEOUT_USEC={extension}"));
+impl Notifier {
+    /// Starts the thread. Returns `None` if `NOTIFY_SOCKET` is unset.
+    pub fn start() -> Option<Notifier> {
+        let socket = notify_socket()?;
+        let watchdog = watchdog_timeout();
+        // Several reports fit into one timeout, so that a late one does no harm.
+        let liveness_interval = watchdog.map(|timeout| REPORT_INTERVAL.min(timeout / 4));
+
+        let (events, receiver) = mpsc::channel();
+        let reporter = Reporter { stage: Startup::Booting, watchdog, reported_bytes: 0 };
+        let interval = liveness_interval.unwrap_or(REPORT_INTERVAL);
+        let report = move || reporter.run(&socket, &receiver, interval);
+        std::thread::Builder::new().name("systemd".into()).spawn(report).ok()?;
+
+        Some(Notifier { events, liveness_interval })
+    }
+
+    /// Reports that the start has reached `stage`.
+    pub fn report_stage(&self, stage: Startup) {
+        let _ = self.events.send(Event::Reached(stage));
+    }
+
+    /// Returns how often to call [`Notifier::report_live`], or `None` if there is no watchdog.
+    pub fn liveness_interval(&self) -> Option<Duration> {
+        self.liveness_interval
+    }
+
+    /// Resets the watchdog's timer.
+    pub fn report_live(&self) {
+        let _ = self.events.send(Event::Live);
+    }
+}
+
+/// Decides what systemd is told.
+struct Reporter {
+    stage: Startup,
+    watchdog: Option<Duration>,
+    /// The process's file I/O when the start timeout was last extended.
+    reported_bytes: u64,
+}
+
+impl Reporter {
+    fn run(mut self, socket: &OsStr, events: &mpsc::Receiver<Event>, interval: Duration) {
+        let mut was_failing = false;
+
+        while self.stage != Startup::Ready || self.watchdog.is_some() {
+            let event = match events.recv_timeout(interval) {
+                Ok(event) => Some(event),
+                Err(RecvTimeoutError::Timeout) => None,
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+
+            let lines = self.step(event, RealDisk::transferred_bytes());
+            if lines.is_empty() {
+                continue;
             }
+
+            let result = notify(socket, &lines.join("\n"));
+            if !was_failing && let Err(e) = &result {
+                tracing::warn!(error = %e, "failed to notify systemd for readiness");
+            }
+            was_failing = result.is_err();
         }
     }
 
-    notify(socket, "READY=1\nSTATUS=Serving clients")
+    /// Returns the lines of the next notification. `event` is `None` if an interval has passed.
+    fn step(&mut self, event: Option<Event>, transferred_bytes: u64) -> Vec<String> {
+        let was_ready = self.stage == Startup::Ready;
+        if let Some(Event::Reached(stage)) = event {
+            self.stage = stage;
+        }
+
+        let mut lines = if was_ready { Vec::new() } else { self.describe_start(transferred_bytes) };
+
+        // A member that restarts itself for a repair boots with the watchdog running, and has no
+        // liveness check until then.
+        let is_live = matches!(event, Some(Event::Live)) || self.stage == Startup::Booting;
+        if is_live && self.watchdog.is_some() {
+            lines.push("WATCHDOG=1".into());
+        }
+        lines
+    }
+
+    fn describe_start(&mut self, transferred_bytes: u64) -> Vec<String> {
+        let status = match self.stage {
+            Startup::Booting => "STATUS=Joining the cluster or reading the data directory",
+            Startup::AwaitingCluster => {
+                "STATUS=Waiting for a quorum of the members, or catching up with them"
+            }
+            Startup::Ready => "READY=1\nSTATUS=Serving clients",
+        };
+        let mut lines = vec![status.to_owned()];
+
+        if self.stage == Startup::Ready {
+            if let Some(timeout) = self.watchdog {
+                lines.push(format!("WATCHDOG_USEC={}", timeout.as_micros()));
+            }
+        } else if transferred_bytes >= self.reported_bytes + PROGRESS_BYTES {
+            self.reported_bytes = transferred_bytes;
+            lines.push(format!("EXTEND_TIMEOUT_USEC={}", TIMEOUT_EXTENSION.as_micros()));
+        }
+        lines
+    }
+}
+
+/// Returns the watchdog's timeout, or `None` if the watchdog is off.
+fn watchdog_timeout() -> Option<Duration> {
+    let read = |variable| Some((variable, std::env::var(variable).ok()?));
+    let (variable, value) = WATCHDOG_VARIABLES.into_iter().find_map(read)?;
+
+    match value.parse().map(Duration::from_micros) {
+        Ok(Duration::ZERO) => None,
+        Ok(timeout) if timeout >= Duration::from_secs(1) => Some(timeout),
+        _ => {
+            tracing::warn!(
+                variable,
+                value,
+                "ignoring the watchdog timeout; set it to 0 or to at least 1000000 microseconds"
+            );
+            None
+        }
+    }
 }
 
 fn notify_socket() -> Option<std::ffi::OsString> {
@@ -104,6 +213,33 @@ fn log_notified(result: io::Result<()>) {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_file_io_extends_the_start_timeout() {
+        for stage in [Startup::Booting, Startup::AwaitingCluster] {
+            let mut reporter = Reporter { stage, watchdog: None, reported_bytes: 0 };
+            let mut extends = |bytes| reporter.step(None, bytes).concat().contains("EXTEND");
+
+            assert!(extends(PROGRESS_BYTES));
+            assert!(!extends(PROGRESS_BYTES));
+            assert!(!extends(2 * PROGRESS_BYTES - 1));
+            assert!(extends(2 * PROGRESS_BYTES));
+        }
+    }
+
+    #[test]
+    fn watchdog_follows_the_liveness_check_after_the_boot() {
+        let watchdog = Some(Duration::from_secs(9));
+        let mut reporter = Reporter { stage: Startup::Booting, watchdog, reported_bytes: 0 };
+        assert!(reporter.step(None, 0).contains(&"WATCHDOG=1".into()));
+
+        let ready = reporter.step(Some(Event::Reached(Startup::Ready)), 0);
+        assert_eq!(ready, ["READY=1\nSTATUS=Serving clients", "WATCHDOG_USEC=9000000"]);
+
+        // An extension would also postpone the watchdog.
+        assert!(reporter.step(None, PROGRESS_BYTES).is_empty());
+        assert_eq!(reporter.step(Some(Event::Live), 0), ["WATCHDOG=1"]);
+    }
 
     #[test]
     fn notifies_path_and_abstract_sockets() {

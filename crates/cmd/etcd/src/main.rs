@@ -17,13 +17,14 @@ use server::arch;
 use server::config::{self, Config, Invocation, LoadError, LoadedConfig};
 use server::logging::{self, Level, LogRecord, Settings};
 use server::runtime::{ExitReason, Host, Lifecycle};
-use server::systemd::{self, Startup};
+use server::systemd::{Notifier, Startup};
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{Arc, OnceLock, mpsc};
+use std::time::Duration;
 
 #[cfg(target_os = "linux")]
 #[global_allocator]
@@ -164,8 +165,8 @@ struct Process {
     lifecycle: Lifecycle,
     /// The signal that stopped the member.
     signal: Arc<OnceLock<i32>>,
-    /// Receives the stages of the start, if systemd supervises the process.
-    systemd: Option<mpsc::Sender<Startup>>,
+    /// Set if systemd supervises the process.
+    systemd: Option<Notifier>,
     /// Learns that the member is ready, if a person has started it.
     banner: Option<mpsc::Sender<()>>,
 }
@@ -173,8 +174,7 @@ struct Process {
 impl Process {
     fn report(&self, stage: Startup) {
         if let Some(systemd) = &self.systemd {
-            // The receiver is gone once the member has been ready.
-            let _ = systemd.send(stage);
+            systemd.report_stage(stage);
         }
     }
 }
@@ -198,6 +198,16 @@ impl Host for Process {
 
         if let Some(banner) = &self.banner {
             let _ = banner.send(());
+        }
+    }
+
+    fn liveness_interval(&self) -> Option<Duration> {
+        self.systemd.as_ref()?.liveness_interval()
+    }
+
+    fn on_live(&self) {
+        if let Some(systemd) = &self.systemd {
+            systemd.report_live();
         }
     }
 }
@@ -226,7 +236,7 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
 
     LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
     let process = Process {
-        systemd: systemd::report_startup(),
+        systemd: Notifier::start(),
         banner: banner::start(&config),
         ..Process::default()
     };

@@ -69,6 +69,10 @@ impl Member {
     }
 
     fn spawn_with(dir: &Path, failpoints: &str, flags: &[String]) -> Member {
+        Member::spawn_with_env(dir, &[("GOFAIL_FAILPOINTS", failpoints)], flags)
+    }
+
+    fn spawn_with_env(dir: &Path, env: &[(&str, &str)], flags: &[String]) -> Member {
         let socket = dir.join("client.sock");
         let listen = format!("unix://{}", socket.display());
 
@@ -89,7 +93,7 @@ impl Member {
             .args(["--snapshot-count=3", "--compaction-batch-limit=2"])
             .args(flags)
             .env("GOFAIL_HTTP", "127.0.0.1:0")
-            .env("GOFAIL_FAILPOINTS", failpoints)
+            .envs(env.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -892,6 +896,33 @@ fn livez_fails_when_the_core_thread_is_stuck() {
     let [reply, ..] = probe_while_blocked_at("raftBeforeSave");
     assert_eq!(reply.status, 503);
     assert!(reply.body.contains("the core thread is stuck"), "{}", reply.body);
+}
+
+#[test]
+fn systemd_watchdog_expires_when_the_core_thread_is_stuck() {
+    let dir = TempDir::new("watchdog");
+    let path = dir.0.join("notify");
+    let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    let receive = |timeout| {
+        let mut buffer = [0; 256];
+        systemd.set_read_timeout(Some(timeout)).unwrap();
+        let length = systemd.recv(&mut buffer).ok()?;
+        Some(buffer[..length].to_vec())
+    };
+
+    let env = [("NOTIFY_SOCKET", path.to_str().unwrap()), ("WATCHDOG_USEC", "3000000")];
+    let mut member = Member::spawn_with_env(&dir.0, &env, &[]);
+    while !receive(TIMEOUT).unwrap().starts_with(b"READY=1") {}
+    assert_eq!(receive(TIMEOUT).unwrap(), b"WATCHDOG=1");
+
+    let channel = wait(member.channel());
+    member.arm("raftBeforeSave", "sleep(\"1h\")");
+    wait(put(&channel, "k")).expect_err("the member must be blocked");
+
+    let deadline = Instant::now() + TIMEOUT;
+    while receive(Duration::from_secs(3)).is_some() {
+        assert!(Instant::now() < deadline, "the member still resets the watchdog");
+    }
 }
 
 #[test]

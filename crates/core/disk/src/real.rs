@@ -9,6 +9,10 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// See [`RealDisk::transferred_bytes`].
+static TRANSFERRED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// A `Disk` backed by the operating system's file systems.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,6 +29,11 @@ impl RealDisk {
     /// data.
     pub fn without_sync() -> SharedDisk {
         Arc::new(RealDisk { no_sync: true })
+    }
+
+    /// Returns how many bytes this process has moved with [`File::read_at`] and [`File::write_at`].
+    pub fn transferred_bytes() -> u64 {
+        TRANSFERRED_BYTES.load(Ordering::Relaxed)
     }
 }
 
@@ -117,6 +126,8 @@ impl File for RealFile {
                 Err(e) => return Err(e),
             }
         }
+
+        TRANSFERRED_BYTES.fetch_add(done as u64, Ordering::Relaxed);
         Ok(done)
     }
 
@@ -125,7 +136,9 @@ impl File for RealFile {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_all_at(buf, offset)
+        self.file.write_all_at(buf, offset)?;
+        TRANSFERRED_BYTES.fetch_add(buf.len() as u64, Ordering::Relaxed);
+        Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -19,4 +19,5 @@ mod router;
 mod util;
 
 pub use debug::profiles;
+pub use health::is_live;
 pub use router::{HttpConfig, handler, serve_metrics};

@@ -352,6 +352,11 @@ fn man_page() -> String {
         ".TP\n.B NOTIFY_SOCKET\n{}",
         roff("Socket on which to notify systemd that the member is ready.")
     );
+    put!(
+        out,
+        ".TP\n.B WATCHDOG_USEC, OXETCD_WATCHDOG_USEC\n{}",
+        roff("Timeout of the systemd watchdog, which the member resets while /livez passes.")
+    );
 
     put!(out, ".SH EXIT STATUS");
     put!(

@@ -41,6 +41,14 @@ pub trait Host: Send + Sync + 'static {
 
     /// Called before [`Host::on_ready`] and after each membership change.
     fn on_role(&self, _is_learner: bool) {}
+
+    /// Returns how often to run the check of `/livez` for [`Host::on_live`], or `None` for never.
+    fn liveness_interval(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Called each time that the check of `/livez` has passed. It must not block.
+    fn on_live(&self) {}
 }
 
 /// How far a member is on its way to stopping. The phase never decreases.

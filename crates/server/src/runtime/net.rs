@@ -49,6 +49,20 @@ impl Listeners {
         let _entered = self.runtime.enter();
         host.before_serving().map_err(|e| Fatal::Io(format!("cannot serve clients: {e}")))
     }
+
+    /// Runs the check of `/livez` periodically during [`serve`], if `host` wants its results.
+    pub fn report_liveness(&self, host: Arc<dyn Host>, handler: Arc<Handler>) {
+        let Some(interval) = host.liveness_interval() else { return };
+
+        self.runtime.spawn(async move {
+            loop {
+                if oxetcd_http::is_live(&*handler).await {
+                    host.on_live();
+                }
+                tokio::time::sleep(interval).await;
+            }
+        });
+    }
 }
 
 /// Returns how many client connections the file descriptor limit allows.

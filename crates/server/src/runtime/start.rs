@@ -257,6 +257,7 @@ fn serve(
     let handler = |worker| wiring.client_handler(worker, &streams, &transport);
     let inspection_handler = Arc::new(handler(WorkerId(0)));
     shared.inspector.serve_peers_with(&inspection_handler);
+    listeners.report_liveness(host, inspection_handler.clone());
     let spans = collector.as_ref().map(Collector::spans);
     net::serve(config, listeners, connections, handler, (deliveries, spans))?;
 

@@ -59,7 +59,10 @@ fn member_that_waits_for_a_quorum_tells_systemd() {
     launches[0].env.insert("NOTIFY_SOCKET".into(), dir.join("notify").display().to_string());
 
     let _first = launches[0].spawn();
-    assert!(wait_for("STATUS=Waiting for a quorum").contains("\nEXTEND_TIMEOUT_USEC="));
+
+    // The machine's boot would never finish if the wait extended the start timeout.
+    let extends_timeout = || wait_for("STATUS=Waiting for a quorum").contains("EXTEND_TIMEOUT");
+    assert!(!(0..30).all(|_| extends_timeout()));
 
     let _second = launches[1].spawn();
     wait_for("READY=1");

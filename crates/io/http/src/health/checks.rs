@@ -39,6 +39,16 @@ pub(crate) const READY: &[Check] = &[
     Check { name: "audit_log", kind: Kind::AuditLog },
 ];
 
+/// Returns whether `/livez` would pass, without counting a probe in the metrics.
+pub async fn is_live<M: MemberApi>(member: &M) -> bool {
+    for check in LIVE {
+        if check.evaluate(member).await.is_err() {
+            return false;
+        }
+    }
+    true
+}
+
 /// The name and result of a completed health check.
 pub(crate) struct CheckResult {
     name: &'static str,
@@ -60,8 +70,8 @@ impl Check {
         self.kind != Kind::AuditLog || member.is_blocked_by_audit().is_some()
     }
 
-    pub async fn run<M: MemberApi>(&self, member: &M, endpoint: &'static str) -> CheckResult {
-        let result = match self.kind {
+    async fn evaluate<M: MemberApi>(&self, member: &M) -> Result<(), String> {
+        match self.kind {
             Kind::Corruption => {
                 let is_corrupt =
                     member.alarms().iter().any(|alarm| alarm.alarm == AlarmType::Corrupt as i32);
@@ -73,7 +83,12 @@ impl Check {
                 Err("the audit log is stalled; check the disk of --audit-log-path".to_owned())
             }
             Kind::NonLearner | Kind::AuditLog => Ok(()),
-        };
+        }
+    }
+
+    /// Evaluates the check, and records its result in the metrics of `endpoint`.
+    pub async fn run<M: MemberApi>(&self, member: &M, endpoint: &'static str) -> CheckResult {
+        let result = self.evaluate(member).await;
 
         metrics::HEALTHCHECK
             .with_label_values(&[endpoint, self.name])

@@ -2,6 +2,8 @@
 
 mod checks;
 
+pub use checks::is_live;
+
 use crate::util::{TEXT, build_response, error, query_pairs, text_response};
 use api::pb::etcdserverpb::AlarmType;
 use checks::{Check, CheckResult};
