@@ -11,7 +11,7 @@
 //! refuses to choose, until an operator adds a [`Promotion`].
 
 use crate::{Catalog, Error, ObjectStore, Timeline, names};
-use api::Lineage;
+use api::{ClusterId, Lineage};
 use std::collections::{BTreeMap, BTreeSet};
 use store::capture::Point;
 
@@ -68,6 +68,12 @@ pub enum Record {
         objector: Timeline,
     },
     Promotion(Promotion),
+    /// The cluster `cluster_id` began with the state that `source` has at `position`.
+    Restore {
+        cluster_id: ClusterId,
+        source: Timeline,
+        position: u64,
+    },
     /// An operator wants a snapshot. The number tells requests apart.
     SnapshotRequest(u32),
 }
@@ -228,6 +234,7 @@ impl Inventory {
 
     /// Returns the current timeline and a newer, pending one, if a restored or recovered cluster
     /// has claimed that. The current one may then end with changes that an operator has undone.
+    /// A cluster that began with the current timeline's last state does not count.
     pub fn pending_replacement(&self) -> Option<(Timeline, Timeline)> {
         let roles = self.roles();
         let (&current, _) = roles.iter().find(|(_, role)| **role == Role::Current)?;
@@ -238,9 +245,16 @@ impl Inventory {
             let is_pending = timeline > current && roles.get(&timeline) == Some(&Role::Pending);
             let has_other_history =
                 timeline.cluster_id != current.cluster_id || claim.lineage.conflicts_with(lineage);
-            is_pending && has_other_history && current.is_related_to(timeline.cluster_id)
+            let is_replacement = has_other_history && current.is_related_to(timeline.cluster_id);
+            is_pending && is_replacement && !self.began_at_end_of(timeline.cluster_id, current)
         })?;
         Some((current, replacement.timeline))
+    }
+
+    /// Returns whether a cluster is known to have been restored to the last state of `source`.
+    fn began_at_end_of(&self, cluster_id: ClusterId, source: Timeline) -> bool {
+        let Some(tip) = self.catalogs.get(&source).and_then(Catalog::tip) else { return false };
+        self.records.contains(&Record::Restore { cluster_id, source, position: tip.end.position })
     }
 
     /// Returns the role of each timeline.

@@ -176,6 +176,9 @@ pub fn record(record: &Record) -> String {
             let Promotion { sequence, newest, .. } = promotion;
             format!("{}_promoted_{sequence}_{newest}", timeline(promotion.timeline))
         }
+        Record::Restore { cluster_id, source, position } => {
+            format!("{:016x}_restored-from_{}_{position}", cluster_id.0, timeline(source))
+        }
         Record::SnapshotRequest(nonce) => format!("request_snapshot_{nonce:08x}"),
     };
     format!("{CONTROL}/{name}")
@@ -207,6 +210,11 @@ pub fn parse_record(name: &str) -> Option<Record> {
             timeline: parse_timeline(subject)?,
             newest: newest.parse().ok()?,
         }),
+        [cluster_id, "restored-from", source, position] => Record::Restore {
+            cluster_id: ClusterId(parse_hex(cluster_id)?),
+            source: parse_timeline(source)?,
+            position: position.parse().ok()?,
+        },
         ["request", "snapshot", nonce] => {
             Record::SnapshotRequest(parse_hex(nonce)?.try_into().ok()?)
         }

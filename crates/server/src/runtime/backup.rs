@@ -411,6 +411,14 @@ pub fn restore(
     let initial_members = initial.members.clone();
     let cluster =
         output.finish(choice.timeline, initial_members, backup::random()?, Default::default())?;
+
+    // A cluster that backs up elsewhere, such as a rehearsal, must leave this store unchanged.
+    if config.backup_url == config.restore_url
+        && let Err(error) = backup.record_restore(choice, cluster.cluster_id)
+    {
+        warn!(%error, "failed to record the restore in the backup");
+    }
+
     info!(
         timeline = names::timeline(choice.timeline),
         restored_revision = choice.point.revision.0,

@@ -13,10 +13,11 @@ pub use revision::{REVISION_LIMIT, revision_after_restore};
 
 use crate::format::{self, Failure, Invalid, ObjectReader, ReadKeys};
 use crate::{
-    Catalog, Error, Inventory, Kind, Object, ObjectStore, Plan, Role, Timeline, Window, names,
+    Catalog, Error, Inventory, Kind, Object, ObjectStore, Plan, Record, Role, Timeline, Window,
+    names,
 };
-use api::Revision;
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, Revision};
 use bolt::Db;
 use disk::SharedDisk;
 use locate::{Located, Locator};
@@ -194,6 +195,16 @@ impl Backup {
         }
 
         self.choose_stored(request)
+    }
+
+    /// Records in the store that the cluster `cluster_id` begins with `choice`. If that cluster is
+    /// lost before its first upload, the next restore can then tell whether it has undone changes.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn record_restore(&self, choice: &Choice, cluster_id: ClusterId) -> Result<(), Error> {
+        let source = choice.candidates[choice.chosen].timeline;
+        Record::Restore { cluster_id, source, position: choice.point.position }.put(&*self.store)
     }
 
     /// Like [`Backup::choose`], but ignores pending timelines.

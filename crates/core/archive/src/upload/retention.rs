@@ -130,6 +130,7 @@ fn records_of(inventory: &Inventory, timeline: Timeline) -> Vec<Record> {
     let is_about_it = |record: &&Record| match record {
         Record::Claim(claim) => claim.timeline == timeline,
         Record::Succession(succession) => succession.predecessor == timeline,
+        Record::Restore { source, .. } => *source == timeline,
         _ => false,
     };
     inventory.records.iter().filter(is_about_it).copied().collect()

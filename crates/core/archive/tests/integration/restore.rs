@@ -54,6 +54,30 @@ fn latest_is_refused_while_a_restored_cluster_is_pending() {
 }
 
 #[test]
+fn latest_is_restored_again_only_if_the_lost_cluster_has_undone_nothing() {
+    let store = Arc::new(SimStore::default());
+    let old = timeline(1);
+    store.write(&names::object(&snapshot(old, 5)), Some(vec![0]));
+    store.write(&names::object(&snapshot(old, 10)), Some(vec![0]));
+
+    let restore_and_claim = |number: u32, target| {
+        let backup = Backup::open(store.clone(), &Quiet).unwrap();
+        let request = Request { target, timeline: String::new(), keys: ReadKeys::default() };
+        let cluster_id = old.cluster_id.related(number.into());
+
+        backup.record_restore(&backup.choose(&request).unwrap(), cluster_id).unwrap();
+        claim(Timeline { cluster_id, ..timeline(number) }).put(&*store).unwrap();
+    };
+
+    restore_and_claim(2, Target::Latest);
+    assert_eq!(choose(&store, Target::Latest, "").unwrap(), 10);
+
+    restore_and_claim(3, Target::Revision(Revision(5)));
+    let error = choose(&store, Target::Latest, "").unwrap_err();
+    assert!(error.to_string().contains("has uploaded nothing yet"), "{error}");
+}
+
+#[test]
 fn revision_means_the_state_in_which_it_was_created() {
     let store = Arc::new(SimStore::default());
     let base = snapshot(timeline(1), 10);
