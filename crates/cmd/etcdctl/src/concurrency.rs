@@ -48,10 +48,11 @@ impl Signals {
             platform::with_signals_blocked(|| signal(kind))
                 .map_err(|e| Exit::error(format!("cannot wait for signals: {e}")))
         };
-        Ok(Signals {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-        })
+        let interrupt = listen(SignalKind::interrupt())?;
+        let terminate = listen(SignalKind::terminate())?;
+
+        cli::signals::disable_default();
+        Ok(Signals { interrupt, terminate })
     }
 
     /// Waits for SIGINT or SIGTERM.

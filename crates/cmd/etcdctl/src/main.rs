@@ -3,5 +3,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    cli::signals::install_default();
     ExitCode::from(etcdctl::run(std::env::args_os().skip(1).collect()))
 }

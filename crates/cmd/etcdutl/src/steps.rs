@@ -34,6 +34,8 @@ impl Steps {
             };
             platform::with_signals_blocked(register).map_err(failed)?;
         }
+
+        cli::signals::disable_default();
         Ok(steps)
     }
 

@@ -26,6 +26,7 @@ mod out;
 pub mod progress;
 pub mod prompt;
 mod redact;
+pub mod signals;
 pub mod suggest;
 pub mod table;
 pub mod terminal;

@@ -1,0 +1,34 @@
+//! Lets SIGINT and SIGTERM end a command that is the first process of a container.
+//!
+//! The kernel drops a signal for PID 1 unless that has a handler, so Ctrl-C would not end
+//! `docker run IMAGE etcdctl watch`. Go programs always have handlers.
+
+use signal_hook::consts::{SIGINT, SIGTERM};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
+
+/// The exit code of a Go program that such a signal fails to terminate.
+const EXIT_CODE: i32 = 2;
+
+static SHOULD_EXIT: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+
+/// Makes both signals exit the process with code 2, if it is PID 1. Call this first in `main`.
+pub fn install_default() {
+    if std::process::id() != 1 {
+        return;
+    }
+
+    for signal in [SIGINT, SIGTERM] {
+        // The command still works without the handler.
+        let _ = signal_hook::flag::register_conditional_shutdown(
+            signal,
+            EXIT_CODE,
+            SHOULD_EXIT.clone(),
+        );
+    }
+}
+
+/// Undoes [`install_default`], for a command that has installed its own handlers.
+pub fn disable_default() {
+    SHOULD_EXIT.store(false, Ordering::SeqCst);
+}
