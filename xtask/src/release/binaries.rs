@@ -139,31 +139,9 @@ impl Binaries {
         format!("{major}.{minor}")
     }
 
-    /// Returns the host paths of the binaries' shared libraries. Empty if they are statically
-    /// linked.
-    pub fn libraries(&self) -> Result<Vec<PathBuf>> {
-        let mut all = Vec::new();
-        for (name, _) in &self.files {
-            let output = Command::new("ldd")
-                .arg(self.dir.join(name))
-                .output()
-                .map_err(|e| format!("ldd: {e}"))?;
-            let text = String::from_utf8_lossy(&output.stdout);
-            if let Some(missing) = text.lines().find(|line| line.contains("not found")) {
-                return Err(format!(
-                    "{name} needs a shared library that is not installed: {}",
-                    missing.trim()
-                )
-                .into());
-            }
-            all.extend(
-                text.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from),
-            );
-        }
-        all.retain(|path| !self.dir.join(NAMES[0]).eq(path));
-        all.sort();
-        all.dedup();
-        Ok(all)
+    /// Returns the path of each binary.
+    pub fn paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.files.iter().map(|(name, _)| self.dir.join(name))
     }
 }
 

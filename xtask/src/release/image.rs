@@ -6,7 +6,7 @@
 //! manifest.json ────────────────────────► config, layers
 //! ```
 //! Like etcd's image, they have the binaries in /usr/local/bin, no entrypoint, `CMD etcd`, ports
-//! 2379 and 2380, and no volume. The default image has a base layer with /bin/sh and mv for shell
+//! 2379 and 2380, and no volume. The default image has a base layer with BusyBox and bash for shell
 //! commands, and the `-noshell` image does not. Any shared libraries that the binaries need are
 //! included.
 
@@ -24,11 +24,13 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 /// Paths at which Debian installs a static busybox.
 const BUSYBOX: [&str; 2] = ["/usr/bin/busybox", "/bin/busybox"];
+/// The shell with which k0smotron starts its members.
+const BASH: &str = "/bin/bash";
 /// The busybox commands that the image provides for administration.
-const APPLETS: [&str; 32] = [
+const APPLETS: [&str; 33] = [
     "awk", "base64", "cat", "chmod", "chown", "cp", "cut", "date", "df", "du", "env", "find",
     "grep", "gzip", "head", "hostname", "id", "kill", "ls", "mkdir", "mv", "nslookup", "ps", "rm",
-    "sed", "sh", "sleep", "tail", "tar", "tee", "vi", "wget",
+    "sed", "sh", "sleep", "tail", "tar", "tee", "touch", "vi", "wget",
 ];
 /// Contents of /etc/passwd. Includes `nobody` so that a member can run as a non-root user.
 const PASSWD: &str = "root:x:0:0:root:/:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n";
@@ -84,6 +86,8 @@ pub fn make(release: &Release, base: &Base) -> Result<Vec<(String, Vec<u8>)>> {
         Base::Busybox(file) => {
             let mut tree = self::runtime(release)?;
             add_busybox(&mut tree, file)?;
+            add_host_file(&mut tree, BASH)?;
+            add_libraries(&mut tree, Path::new(BASH))?;
             Layer::new(&tree.tar(release.time)?)?
         }
     };
@@ -115,15 +119,36 @@ fn runtime(release: &Release) -> Result<Tree> {
     tree.file("etc/group", GROUP, 0o644);
     tree.file("etc/nsswitch.conf", NSSWITCH, 0o644);
     tree.dir("tmp", 0o1777);
-    tree.dir("var/lib/etcd", 0o700);
-    for library in release.binaries.libraries()? {
-        let path = library
-            .to_str()
-            .ok_or_else(|| format!("path {} is not valid UTF-8", library.display()))?;
-        let bytes = std::fs::read(&library).map_err(|e| format!("{path}: {e}"))?;
-        tree.file(path.trim_start_matches('/'), bytes, 0o755);
+    // As in etcd's image, any user can reach a volume that is mounted below this directory.
+    tree.dir("var/lib/etcd", 0o755);
+
+    for program in release.binaries.paths() {
+        add_libraries(&mut tree, &program)?;
     }
     Ok(tree)
+}
+
+/// Copies an executable file of the host to the same path in `tree`.
+fn add_host_file(tree: &mut Tree, path: &str) -> Result<()> {
+    let bytes = std::fs::read(path).map_err(|e| format!("{path}: {e}"))?;
+    tree.file(path.trim_start_matches('/'), bytes, 0o755);
+    Ok(())
+}
+
+/// Copies the shared libraries that `program` needs from the host.
+fn add_libraries(tree: &mut Tree, program: &Path) -> Result<()> {
+    let output = Command::new("ldd").arg(program).output().map_err(|e| format!("ldd: {e}"))?;
+    let listing = String::from_utf8_lossy(&output.stdout);
+
+    if let Some(missing) = listing.lines().find(|line| line.contains("not found")) {
+        let cause = "needs a shared library that is not installed";
+        return Err(format!("{} {cause}: {}", program.display(), missing.trim()).into());
+    }
+
+    for library in listing.split_whitespace().filter(|word| word.starts_with('/')) {
+        add_host_file(tree, library)?;
+    }
+    Ok(())
 }
 
 fn add_busybox(tree: &mut Tree, file: &Path) -> Result<()> {
