@@ -1,9 +1,8 @@
 # Runs a control plane on oxetcd. kubeadm uses `imageRepository/etcd:imageTag` for its static pod.
 #   cargo xtask release image          # then push the image to your registry
 #   kubeadm init --config kubeadm-config.yaml
-# To migrate an existing control plane, make the same change to etcd.local in the ConfigMap
-# kube-system/kubeadm-config, and run `kubeadm upgrade node` on one node at a time. Data is
-# preserved.
+# To move an existing control plane to oxetcd or back, see README.md. Do not add automatic
+# compaction here, because the API server compacts.
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 etcd:
@@ -17,7 +16,3 @@ etcd:
         value: localhost
       - name: quota-backend-bytes
         value: "8589934592"
-      - name: auto-compaction-mode
-        value: periodic
-      - name: auto-compaction-retention
-        value: 5m
