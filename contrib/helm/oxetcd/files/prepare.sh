@@ -50,6 +50,7 @@ if ! members=$(etcdctl member list); then
 fi
 
 surplus=
+healthy_endpoints=$ETCDCTL_ENDPOINTS
 remaining_voters=0
 IFS='
 '
@@ -67,11 +68,13 @@ for member in $members; do
     # Remove unhealthy members first, because the quorum may need the healthy ones until then.
     if ETCDCTL_ENDPOINTS=${url%:*}:2379 etcdctl endpoint health; then
       surplus="$surplus ${member%%,*}"
+      healthy_endpoints=$healthy_endpoints,${url%:*}:2379
     else
       surplus="${member%%,*} $surplus"
     fi
   elif [ "$is_learner" = false ]; then
     remaining_voters=$((remaining_voters + 1))
+    remaining_id=${member%%,*}
   fi
 done
 unset IFS
@@ -89,6 +92,10 @@ if [ "$remaining_voters" -ne "$REPLICAS" ] || ! etcdctl endpoint health; then
   fail "cannot scale down, because the first $REPLICAS pods are not all healthy voters." \
     "Run \`etcdctl check doctor\`, repair them, and try again."
 fi
+
+# Removing the leader would stop all writes, including the next removal, until an election.
+ETCDCTL_ENDPOINTS=$healthy_endpoints etcdctl move-leader "$remaining_id" ||
+  echo "Continuing, because the leader may run outside of this StatefulSet."
 
 for id in $surplus; do
   etcdctl member remove "$id"
