@@ -1,5 +1,6 @@
-{{- /* The pod remains after the test, so that `helm test --logs` can read it. */}}
-{{- $annotations := merge (dict "helm.sh/hook" "test") .Values.hooks.podAnnotations }}
+{{- /* `helm uninstall` deletes no hook, so the pod remains only after a failure, for its log. */}}
+{{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+{{- $annotations := merge $hook .Values.hooks.podAnnotations }}
 apiVersion: v1
 kind: Pod
 {{ include "oxetcd.metadata" (list . "-test" (dict "annotations" $annotations "labels" .Values.hooks.podLabels)) }}
