@@ -65,7 +65,9 @@ spec:
         fsGroup: 65534
         seccompProfile:
           type: RuntimeDefault
-      terminationGracePeriodSeconds: 30
+      # The Services would otherwise define ETCD_* variables.
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 45
       containers:
         - name: etcd
           image: registry.example.com/oxetcd/etcd:3.7.5-oxetcd.0.1.0
@@ -116,6 +118,11 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
+          # Keep serving until the Service has stopped sending connections here, and DNS caches have
+          # dropped the old addresses of the pods that restarted before. Needs Kubernetes 1.30.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 15}
           # Do not use /health, because restarting a member does not fix a missing leader.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
@@ -128,7 +135,7 @@ spec:
             timeoutSeconds: 15
             failureThreshold: 3
           startupProbe:
-            httpGet: {path: /readyz, port: metrics}
+            httpGet: {path: /livez, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 15
             failureThreshold: 60

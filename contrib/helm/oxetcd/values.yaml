@@ -11,8 +11,8 @@ bitnamiLayout: false
 image:
   # An optional prefix for the repository.
   registry: ""
-  # In the source tree this is a placeholder: build an image, and push it to your registry. The hook
-  # jobs need the variant with a shell.
+  # In the source tree this is a placeholder: build an image, and push it to your registry. The chart
+  # needs the variant with a shell.
   repository: registry.example.com/oxetcd/etcd
   # Defaults to the chart's appVersion.
   tag: ""
@@ -86,6 +86,8 @@ backup:
   # Such as s3://bucket/path. Pass credentials with extraEnvFrom or serviceAccount.annotations.
   # A file:// URL needs a volume that all pods share and that outlives them, so not a hostPath.
   url: ""
+  # The time between uploads, and thus what a restore can lose.
+  interval: 10s
   retention: 72h
   snapshotInterval: 6h
   # The age public keys to encrypt to.
@@ -95,12 +97,14 @@ backup:
 
 # Restores a backup if all volumes are empty.
 restore:
+  # Without persistence, it defaults to backup.url.
   url: ""
   # latest, a time, or a revision as a string (--set-string).
   to: latest
   timeline: ""
   # An existing secret whose `identity` key holds the age secret keys.
   identitySecret: ""
+  # Whether to start an empty cluster if the URL has no backup.
   allowEmpty: false
 
 # Bytes, or a size such as 8Gi or 8GB. The volume must be larger, and should hold twice the quota
@@ -113,6 +117,9 @@ autoCompactionMode: periodic
 
 # Kubernetes rejects changes after the installation, except to expandedSize.
 persistence:
+  # With false, the data is in an emptyDir, and backup.url is required. The README says what that
+  # can lose.
+  enabled: true
   size: 10Gi
   # The size to which you have resized all volume claims. It only permits a larger quota.
   expandedSize: ""
@@ -145,6 +152,12 @@ readinessProbe:
   httpGet: {path: /readyz, port: metrics}
   periodSeconds: 5
   timeoutSeconds: 15
+
+# How long a pod keeps serving after it is told to stop. Meanwhile, the Service stops sending it new
+# connections, and DNS caches drop the old addresses of pods that restarted before. Use at least half
+# of the TTL of the cluster's DNS, or a rolling update can leave two members unable to connect.
+shutdownDelaySeconds: 15
+# How long the member may take to stop after that delay.
 terminationGracePeriodSeconds: 30
 
 # `required` never puts two members on one node. `preferred` also works on small test clusters.

@@ -51,11 +51,21 @@
 {{- end }}
 {{- end }}
 
+{{- if not .Values.persistence.enabled }}
+{{- if not .Values.backup.url }}
+{{- fail "persistence.enabled=false needs backup.url, because the data would be lost with the pods" }}
+{{- else if lt (int .Values.replicas) 3 }}
+{{- fail "persistence.enabled=false needs at least 3 replicas, because each new pod gets its data from the others" }}
+{{- else if and .Values.backup.recipients (not .Values.restore.identitySecret) }}
+{{- fail "persistence.enabled=false needs restore.identitySecret, because the pods could not decrypt their backup" }}
+{{- end }}
+{{- end }}
+
 {{- $quota := include "oxetcd.bytes" .Values.quotaBytes | int64 }}
 {{- $volume := include "oxetcd.volumeBytes" . | int64 }}
 {{- if lt $quota 1000000 }}
 {{- fail (printf "quotaBytes is only %d bytes; add a unit, as in 8Gi" $quota) }}
-{{- else if ge $quota $volume }}
+{{- else if and .Values.persistence.enabled (ge $quota $volume) }}
 {{- fail (printf "quotaBytes (%d) does not fit the volume (%d bytes), so the disk would fill up first; lower it, or raise persistence.size (persistence.expandedSize for resized claims) to twice the quota plus 2 GB" $quota $volume) }}
 {{- end }}
 
@@ -123,13 +133,18 @@ Helm has changed the Services. It checks nothing under `helm template`.
 */}}
 {{- define "oxetcd.validateUpgrade" -}}
 {{- with (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "oxetcd.name" .)).spec }}
-{{- $claim := (.volumeClaimTemplates | default (list dict) | first).spec | default dict }}
-{{- $size := dig "resources" "requests" "storage" "0" $claim }}
-{{- range list
+{{- $persistence := $.Values.persistence }}
+{{- $fields := list
   (list "headless Service" .serviceName (include "oxetcd.peerService" $) "bitnamiLayout")
   (list "pod selector" (toJson .selector.matchLabels) (include "oxetcd.selector" $ | fromYaml | toJson) "nameOverride")
-  (list "volume size" (include "oxetcd.bytes" $size) (include "oxetcd.bytes" $.Values.persistence.size) "persistence.size")
-  (list "storage class" (get $claim "storageClassName") $.Values.persistence.storageClass "persistence.storageClass") }}
+  (list "persistence" (empty .volumeClaimTemplates | not | toString) (toString $persistence.enabled) "persistence.enabled") }}
+{{- with .volumeClaimTemplates }}
+{{- $claim := (first .).spec }}
+{{- $fields = concat $fields (list
+  (list "volume size" (include "oxetcd.bytes" $claim.resources.requests.storage) (include "oxetcd.bytes" $persistence.size) "persistence.size")
+  (list "storage class" (get $claim "storageClassName") $persistence.storageClass "persistence.storageClass")) }}
+{{- end }}
+{{- range $fields }}
 {{- if ne (index . 1) (index . 2) }}
 {{- fail (printf "the %s cannot change from '%s' to '%s'; set %s to match" (first .) (index . 1) (index . 2) (last .)) }}
 {{- end }}

@@ -17,8 +17,6 @@ spec:
   # Ordered startup would deadlock, because the first member is not ready without a quorum.
   podManagementPolicy: Parallel
   updateStrategy: {{ toJson .Values.updateStrategy }}
-  # Let DNS caches learn the new address of a pod before the next one restarts.
-  minReadySeconds: 30
   selector:
     matchLabels:
       {{- include "oxetcd.selector" . | nindent 6 }}
@@ -29,7 +27,7 @@ spec:
     spec:
       serviceAccountName: {{ include "oxetcd.serviceAccount" . }}
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ add .Values.shutdownDelaySeconds .Values.terminationGracePeriodSeconds }}
       {{- include "oxetcd.pod" . | nindent 6 }}
       topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
       {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "oxetcd.selector" . | fromYaml)) }}
@@ -91,6 +89,7 @@ spec:
             {{- with .Values.backup }}
             {{- if .url }}
             - --backup-url={{ .url }}
+            - --backup-interval={{ .interval }}
             - --backup-retention={{ .retention }}
             - --backup-snapshot-interval={{ .snapshotInterval }}
             - --backup-recipients={{ join "," .recipients }}
@@ -100,8 +99,8 @@ spec:
             - --backup-auth-key-file=/run/etcd/backup/key
             {{- end }}
             {{- with .Values.restore }}
-            {{- if .url }}
-            - --restore-url={{ .url }}
+            {{- if or .url (not $.Values.persistence.enabled) }}
+            - --restore-url={{ .url | default $.Values.backup.url }}
             - --restore-to={{ .to }}
             - --restore-timeline={{ .timeline }}
             - --restore-allow-empty={{ .allowEmpty }}
@@ -117,6 +116,8 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # For `etcdctl backup verify`. An emptyDir at /tmp would keep nodes from being drained.
+            - {name: TMPDIR, value: /var/lib/etcd}
             # The ETCDCTL variables let `kubectl exec` run etcdctl without flags.
             - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $domain }}:2379"}
             {{- if .Values.tls.enabled }}
@@ -141,6 +142,11 @@ spec:
           {{ $kind }}: {{ omit $probe "enabled" | toJson }}
           {{- end }}
           {{- end }}
+          # This also paces a rolling update. minReadySeconds cannot, because Kubernetes 1.33 ignores
+          # it for parallel pods, and evictions always do.
+          lifecycle:
+            preStop:
+              exec: {command: [/bin/sleep, {{ quote .Values.shutdownDelaySeconds }}]}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/etcd}
@@ -161,6 +167,10 @@ spec:
             - {{ toJson . }}
             {{- end }}
       volumes:
+        {{- if not .Values.persistence.enabled }}
+        # A sizeLimit would evict all members at the same time.
+        - {name: data, emptyDir: {}}
+        {{- end }}
         {{- if .Values.tls.enabled }}
         {{- include "oxetcd.tlsVolume" (list . "server") | nindent 8 }}
         {{- include "oxetcd.tlsVolume" (list . "peer") | nindent 8 }}
@@ -180,6 +190,7 @@ spec:
         {{- range .Values.extraVolumes }}
         - {{ toJson . }}
         {{- end }}
+  {{- if .Values.persistence.enabled }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -195,3 +206,4 @@ spec:
         {{- end }}
         resources:
           requests: {storage: {{ quote .Values.persistence.size }}}
+  {{- end }}
