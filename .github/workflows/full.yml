@@ -49,7 +49,8 @@ jobs:
         stage: ${{ fromJSON(needs.list.outputs.stages) }}
     env:
       STAGE: ${{ matrix.stage }}
-    runs-on: ubuntu-24.04
+    # The machines-* stages need cgroup v1, which GitHub's own runners lack.
+    runs-on: ${{ startsWith(matrix.stage, 'machines-') && vars.CGROUP_V1_RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 200
     steps:
       - uses: actions/checkout@v4
@@ -61,7 +62,7 @@ jobs:
           cache: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install 1.95 --component clippy && rustup default 1.95
-      # The artifacts stage downloads etcd-server.
+      # Several stages install Debian packages.
       - run: sudo apt-get update
       # Network namespaces and small file systems need root.
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "$SCRIPT" "$STAGE"

@@ -433,75 +433,14 @@ fn child_of(parent: &Child) -> Pid {
         .expect("invalid PID")
 }
 
-/// A minimal container that runs a process as PID 1 using `unshare` and `chroot`.
-struct Container {
-    unshare: Child,
-    init: Pid,
-    log: BufReader<std::process::ChildStderr>,
-}
-
-impl Container {
-    /// Starts etcd in the root file system `root` and waits until it is ready to serve clients.
-    fn start(root: &Path, args: &[String]) -> Container {
-        let mut command = Command::new("unshare");
-        command
-            .args(["--pid", "--fork", "--kill-child"])
-            .arg(format!("--mount-proc={}", root.join("proc").display()));
-        command
-            .arg("chroot")
-            .arg(root)
-            .args(args)
-            .env_clear()
-            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-        let mut unshare = command
-            .stdin(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("failed to run the command");
-        let mut log = BufReader::new(unshare.stderr.take().expect("stdio should be piped"));
-        let mut output = String::new();
-        while !output.contains("ready to serve client requests") {
-            let start = output.len();
-            log.read_line(&mut output).expect("read failed");
-            assert!(
-                output.len() > start,
-                "the container exited early: {:?}\n{output}",
-                unshare.wait()
-            );
-        }
-        let init = child_of(&unshare);
-        Container { unshare, init, log }
-    }
-
-    /// Sends SIGTERM to the container's PID 1 and returns its exit code.
-    fn stop(mut self) -> Option<i32> {
-        kill_process(self.init, Signal::TERM).expect("failed to signal the process");
-        let mut rest = Vec::new();
-        std::io::Read::read_to_end(&mut self.log, &mut rest)
-            .expect("failed to read the container's log");
-        self.unshare.wait().expect("failed to wait for the process").code()
-    }
-}
-
-impl Drop for Container {
-    fn drop(&mut self) {
-        // Killing `unshare` also kills the container, because of `--kill-child`.
-        let _ = self.unshare.kill();
-        let _ = self.unshare.wait();
-    }
-}
-
-/// Builds the container image and runs the tutorial's backup and restore commands in it.
+/// `.ci/machines` runs the images. This test checks their format, and covers `--rootfs`.
 #[test]
-fn container_image_runs_backup_and_restore_walkthrough() {
+fn container_images_have_the_layout_of_etcds() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("image");
     let mut xtask = Command::new(programs_dir().join("xtask"));
     xtask.args(["release", "image", "--out"]).arg(dir.path()).arg("--bin-dir").arg(programs());
-    match std::env::var_os("OXETCD_BUSYBOX") {
-        Some(busybox) => xtask.arg("--busybox").arg(busybox),
-        None => xtask.arg("--rootfs").arg(rootfs(&dir)),
-    };
+    xtask.arg("--rootfs").arg(rootfs(&dir));
     stdout_of(xtask.env("SOURCE_DATE_EPOCH", EPOCH));
     let (root, bare) = (dir.join("root"), dir.join("bare"));
     let config = extract_image(&find_by_suffix(dir.path(), "64.oci.tar"), &dir, &root);
@@ -520,52 +459,6 @@ fn container_image_runs_backup_and_restore_walkthrough() {
         assert_eq!(mode(&root.join("usr/local/bin").join(name)), 0o755);
         assert_eq!(mode(&bare.join("usr/local/bin").join(name)), 0o755);
     }
-    if !can_use_namespaces("running the container image") {
-        return;
-    }
-    run_walkthrough(&root);
-    // The shell-less image variant cannot run the walkthrough. Run `etcd --version` in it instead,
-    // which shows that it includes the required shared libraries.
-    let version =
-        stdout_of(Command::new("chroot").arg(&bare).args(["/usr/local/bin/etcd", "--version"]));
-    assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
-}
-
-fn run_walkthrough(root: &Path) {
-    for dir in ["proc", "etcd-data", "backup-data"] {
-        fs::create_dir_all(root.join(dir)).expect("failed to create the directory");
-    }
-    let (client, peer) = free_ports();
-    let line = format!(
-        "/usr/local/bin/etcd --data-dir=/etcd-data --name node1 --initial-advertise-peer-urls http://127.0.0.1:{peer} \
-         --listen-peer-urls http://0.0.0.0:{peer} --advertise-client-urls http://127.0.0.1:{client} \
-         --listen-client-urls http://0.0.0.0:{client} --initial-cluster node1=http://127.0.0.1:{peer}"
-    );
-    let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-    let shell = |line: &str| {
-        let mut command = Command::new("chroot");
-        command
-            .arg(root)
-            .args(["/bin/sh", "-ec", line])
-            .env_clear()
-            .env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
-        stdout_of(&mut command)
-    };
-    let ctl = format!("etcdctl --endpoints=http://127.0.0.1:{client}");
-    let etcd = Container::start(root, &args);
-    assert_eq!(shell(&format!("{ctl} put foo1 bar1")), "OK\n");
-    shell(&format!("{ctl} snapshot save /backup-data/snapshot.db"));
-    assert_eq!(etcd.stop(), Some(0), "etcd as PID 1 should exit with code 0 on SIGTERM");
-
-    fs::remove_dir_all(root.join("etcd-data")).expect("failed to remove the directory");
-    fs::create_dir(root.join("etcd-data")).expect("failed to create the directory");
-    shell(&format!(
-        "cd / && {ctl} snapshot restore /backup-data/snapshot.db --name node1 --initial-advertise-peer-urls \
-         http://127.0.0.1:{peer} --initial-cluster node1=http://127.0.0.1:{peer} && mv /node1.etcd/* /etcd-data"
-    ));
-    let etcd = Container::start(root, &args);
-    assert_eq!(shell(&format!("{ctl} get foo1 --print-value-only")), "bar1\n");
-    assert_eq!(etcd.stop(), Some(0));
 }
 
 #[test]

@@ -2,16 +2,19 @@
 # Replaces the distribution's etcd-server package with ours, and goes back, in various orders. The
 # data, the etcd user, the settings and the unit's enablement must survive each of them.
 #
-# usage: .ci/debian OXETCD.deb [ETCD-SERVER.deb]   (default: from apt-get download)
+# usage: package_orders.sh CASE ETCD-SERVER.deb
 #
-# Each case runs in a throwaway overlay of the root file system. systemd does not run there, so
-# units are enabled and disabled, but never started. Exits with 3 if the host cannot run the cases.
+# debian.py runs each case on a new machine. Never run it on a host whose etcd you need.
 set -Eeuo pipefail
 trap 'echo "failed: $BASH_COMMAND" >&2; exit 1' ERR
 
-ours=/run/packages/oxetcd.deb
-theirs=/run/packages/etcd-server.deb
-data=/var/lib/etcd/default/member/snap/db
+ours=/shared/oxetcd.deb
+theirs=$2
+data=/var/lib/etcd/default/member/kept
+[ -f $ours ]
+
+# The distribution's etcd may be older than 3.5.
+export OXETCD_REPLACE_OLD_ETCD=yes DEBIAN_FRONTEND=noninteractive
 
 apt_get() { apt-get --yes --no-install-recommends -o Dpkg::Options::=--force-confold "$@"; }
 
@@ -188,73 +191,4 @@ case_supported_version_is_replaced() {
     check_member oxetcd
 }
 
-# Removes the host's own etcd, if it has one, from the overlay.
-reset_overlay() {
-    printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
-    chmod +x /usr/sbin/policy-rc.d
-
-    # Package lists, hooks and triggers such as man-db's would take most of the time.
-    rm -rf /var/lib/apt/lists/* /etc/apt/apt.conf.d/* /var/lib/dpkg/triggers/File
-
-    dpkg --purge --force-depends oxetcd etcd-server etcd-client
-    rm -rf /var/lib/etcd /etc/default/etcd
-
-    # The distribution's etcd may be older than 3.5.
-    export OXETCD_REPLACE_OLD_ETCD=yes
-}
-
-# enter_overlay WORK SCRIPT: runs SCRIPT in a new overlay. Needs a private mount namespace.
-enter_overlay() {
-    local layers=$1/layers
-    local root=$layers/root
-    mount -t tmpfs none "$layers"
-    mkdir "$layers"/{upper,work,root}
-    mount -t overlay overlay -o "lowerdir=/,upperdir=$layers/upper,workdir=$layers/work" "$root"
-
-    mount -t proc none "$root/proc"
-    mount -t tmpfs none "$root/dev"
-    cp -a /dev/{null,urandom} "$root/dev"
-
-    # Maintainer scripts call systemctl only if /run/systemd/system exists.
-    mount -t tmpfs none "$root/run"
-    mkdir -p "$root"/run/{lock,packages,systemd/system}
-    cp "$1"/*.deb "$root/run/packages"
-
-    exec chroot "$root" env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin SYSTEMD_OFFLINE=1 \
-        DEBIAN_FRONTEND=noninteractive bash -Eeuc "$2"
-}
-
-# in_overlay COMMANDS: runs commands that may use this file's functions.
-in_overlay() {
-    local definitions
-    definitions=$(declare -p ours theirs data; declare -f; trap -p ERR)
-    unshare --mount --net --pid --fork --kill-child \
-        bash -euc "$definitions; enter_overlay \"\$@\"" bash "$work" "$definitions; $1" </dev/null
-}
-
-[ -f "${1:-}" ] || { echo "usage: .ci/debian OXETCD.deb [ETCD-SERVER.deb]" >&2; exit 2; }
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-mkdir "$work/layers"
-cp "$1" "$work/oxetcd.deb"
-
-in_overlay "hash apt-get adduser systemctl" || exit 3
-if [ $# -ge 2 ]; then
-    cp "$2" "$work/etcd-server.deb"
-else
-    (cd "$work" && apt-get -qq -o APT::Sandbox::User=root download etcd-server) || exit 3
-    mv "$work"/etcd-server_*.deb "$work/etcd-server.deb"
-fi
-dpkg-deb --show "$work/etcd-server.deb"
-
-status=0
-for name in $(compgen -A function case_); do
-    if in_overlay "reset_overlay; $name" >"$work/log" 2>&1; then
-        echo "ok     ${name#case_}"
-    else
-        echo "FAILED ${name#case_}"
-        tail -n 15 "$work/log" | sed 's/^/    /'
-        status=1
-    fi
-done
-exit $status
+"case_$1"
