@@ -413,7 +413,7 @@ pub fn restore(
         output.finish(choice.timeline, initial_members, backup::random()?, Default::default())?;
 
     // A cluster that backs up elsewhere, such as a rehearsal, must leave this store unchanged.
-    if config.backup_url == config.restore_url
+    if config.backup_url.trim_end_matches('/') == config.restore_url.trim_end_matches('/')
         && let Err(error) = backup.record_restore(choice, cluster.cluster_id)
     {
         warn!(%error, "failed to record the restore in the backup");
