@@ -10,8 +10,7 @@ use std::time::Duration;
 
 /// Longest time between two reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// Amount of file I/O that counts as progress. A member that only waits writes far less, such as a
-/// vote in each election.
+/// Amount of file I/O that counts as progress.
 const PROGRESS_BYTES: u64 = 1 << 20;
 /// How long a start may continue after its last progress.
 const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
@@ -35,7 +34,7 @@ pub enum Startup {
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Reached(Startup),
-    Live,
+    Live { has_leader: bool },
 }
 
 /// A handle to the thread that notifies systemd. Its methods never block.
@@ -46,7 +45,7 @@ enum Event {
 #[derive(Clone, Debug)]
 pub struct Notifier {
     events: mpsc::Sender<Event>,
-    liveness_interval: Option<Duration>,
+    interval: Duration,
 }
 
 impl Notifier {
@@ -55,15 +54,14 @@ impl Notifier {
         let socket = notify_socket()?;
         let watchdog = watchdog_timeout();
         // Several reports fit into one timeout, so that a late one does no harm.
-        let liveness_interval = watchdog.map(|timeout| REPORT_INTERVAL.min(timeout / 4));
+        let interval = watchdog.map_or(REPORT_INTERVAL, |timeout| REPORT_INTERVAL.min(timeout / 4));
 
         let (events, receiver) = mpsc::channel();
         let reporter = Reporter { stage: Startup::Booting, watchdog, reported_bytes: 0 };
-        let interval = liveness_interval.unwrap_or(REPORT_INTERVAL);
         let report = move || reporter.run(&socket, &receiver, interval);
         std::thread::Builder::new().name("systemd".into()).spawn(report).ok()?;
 
-        Some(Notifier { events, liveness_interval })
+        Some(Notifier { events, interval })
     }
 
     /// Reports that the start has reached `stage`.
@@ -71,14 +69,14 @@ impl Notifier {
         let _ = self.events.send(Event::Reached(stage));
     }
 
-    /// Returns how often to call [`Notifier::report_live`], or `None` if there is no watchdog.
-    pub fn liveness_interval(&self) -> Option<Duration> {
-        self.liveness_interval
+    /// Returns how often to call [`Notifier::report_live`].
+    pub fn interval(&self) -> Duration {
+        self.interval
     }
 
-    /// Resets the watchdog's timer.
-    pub fn report_live(&self) {
-        let _ = self.events.send(Event::Live);
+    /// Reports that the check of `/livez` has passed, which resets the watchdog's timer.
+    pub fn report_live(&self, has_leader: bool) {
+        let _ = self.events.send(Event::Live { has_leader });
     }
 }
 
@@ -116,39 +114,50 @@ impl Reporter {
 
     /// Returns the lines of the next notification. `event` is `None` if an interval has passed.
     fn step(&mut self, event: Option<Event>, transferred_bytes: u64) -> Vec<String> {
-        let was_ready = self.stage == Startup::Ready;
+        let mut lines = Vec::new();
+        if self.has_progressed(event, transferred_bytes) {
+            self.reported_bytes = transferred_bytes;
+            lines.push(format!("EXTEND_TIMEOUT_USEC={}", TIMEOUT_EXTENSION.as_micros()));
+        }
+
         if let Some(Event::Reached(stage)) = event {
             self.stage = stage;
         }
+        match (self.stage, event) {
+            (Startup::Booting, _) => {
+                lines.push("STATUS=Joining the cluster or reading the data directory".into());
+            }
+            (Startup::AwaitingCluster, _) => {
+                let status = "STATUS=Waiting for a quorum of the members, or catching up with them";
+                lines.push(status.into());
+            }
+            (Startup::Ready, Some(Event::Reached(_))) => return self.ready_lines(),
+            (Startup::Ready, _) => {}
+        }
 
-        let mut lines = if was_ready { Vec::new() } else { self.describe_start(transferred_bytes) };
-
-        // A member that restarts itself for a repair boots with the watchdog running, and has no
-        // liveness check until then.
-        let is_live = matches!(event, Some(Event::Live)) || self.stage == Startup::Booting;
+        // A member that repairs itself has no liveness check, but its watchdog may be running.
+        let is_live = matches!(event, Some(Event::Live { .. })) || self.stage == Startup::Booting;
         if is_live && self.watchdog.is_some() {
             lines.push("WATCHDOG=1".into());
         }
         lines
     }
 
-    fn describe_start(&mut self, transferred_bytes: u64) -> Vec<String> {
-        let status = match self.stage {
-            Startup::Booting => "STATUS=Joining the cluster or reading the data directory",
-            Startup::AwaitingCluster => {
-                "STATUS=Waiting for a quorum of the members, or catching up with them"
-            }
-            Startup::Ready => "READY=1\nSTATUS=Serving clients",
+    /// Returns whether the start has advanced since its timeout was last extended.
+    fn has_progressed(&self, event: Option<Event>, transferred_bytes: u64) -> bool {
+        let can_advance = match self.stage {
+            Startup::Booting => true,
+            // A member without a leader has nothing to catch up with, but still scrubs its files.
+            Startup::AwaitingCluster => matches!(event, Some(Event::Live { has_leader: true })),
+            Startup::Ready => false,
         };
-        let mut lines = vec![status.to_owned()];
+        can_advance && transferred_bytes >= self.reported_bytes + PROGRESS_BYTES
+    }
 
-        if self.stage == Startup::Ready {
-            if let Some(timeout) = self.watchdog {
-                lines.push(format!("WATCHDOG_USEC={}", timeout.as_micros()));
-            }
-        } else if transferred_bytes >= self.reported_bytes + PROGRESS_BYTES {
-            self.reported_bytes = transferred_bytes;
-            lines.push(format!("EXTEND_TIMEOUT_USEC={}", TIMEOUT_EXTENSION.as_micros()));
+    fn ready_lines(&self) -> Vec<String> {
+        let mut lines = vec!["READY=1\nSTATUS=Serving clients".to_owned()];
+        if let Some(timeout) = self.watchdog {
+            lines.push(format!("WATCHDOG_USEC={}", timeout.as_micros()));
         }
         lines
     }
@@ -214,11 +223,13 @@ fn log_notified(result: io::Result<()>) {
 mod tests {
     use super::*;
 
+    const LIVE: Option<Event> = Some(Event::Live { has_leader: true });
+
     #[test]
     fn only_file_io_extends_the_start_timeout() {
         for stage in [Startup::Booting, Startup::AwaitingCluster] {
             let mut reporter = Reporter { stage, watchdog: None, reported_bytes: 0 };
-            let mut extends = |bytes| reporter.step(None, bytes).concat().contains("EXTEND");
+            let mut extends = |bytes| reporter.step(LIVE, bytes).concat().contains("EXTEND");
 
             assert!(extends(PROGRESS_BYTES));
             assert!(!extends(PROGRESS_BYTES));
@@ -238,7 +249,7 @@ mod tests {
 
         // An extension would also postpone the watchdog.
         assert!(reporter.step(None, PROGRESS_BYTES).is_empty());
-        assert_eq!(reporter.step(Some(Event::Live), 0), ["WATCHDOG=1"]);
+        assert_eq!(reporter.step(LIVE, 0), ["WATCHDOG=1"]);
     }
 
     #[test]

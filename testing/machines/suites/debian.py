@@ -142,9 +142,12 @@ def start_without_quorum(boot):
     machines = [boot(), boot()]
     for machine in machines:
         machine.run(INSTALL)
-    client = configure(machines, SHORT_WATCHDOG)
+    client = configure(machines, SHORT_WATCHDOG, "ETCD_SCRUB_INTERVAL=5s")
     start_together(machines)
 
+    # Scrubbing this data must not count as progress of a start.
+    for _ in range(20):
+        client.run(f"put key {'x' * 100_000}")
     client.run("put key value")
     machines[1].run("systemctl stop etcd")
     return *machines, client
@@ -175,6 +178,16 @@ def test_boot_finishes_without_a_quorum(boot):
     wait_until("the unit's status", lambda: "quorum" in unit(survivor, "StatusText"))
     survivor.wait_for("systemctl is-active multi-user.target", timeout=START_LIMIT_SECONDS)
     assert_quorum_returns(survivor, stopped, client)
+
+
+def test_recovery_restarts_within_the_unit(boot):
+    survivor, _, client = start_without_quorum(boot)
+    pid = unit(survivor, "MainPID")
+    client.wait_for("cluster recover --yes", client.endpoints[0])
+
+    time.sleep(2 * WATCHDOG_SECONDS)
+    assert unit(survivor, "MainPID") == pid
+    assert client.run("get key").stdout == "key\nvalue\n"
 
 
 def check_package_orders(release):

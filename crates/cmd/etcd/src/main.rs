@@ -201,13 +201,17 @@ impl Host for Process {
         }
     }
 
-    fn liveness_interval(&self) -> Option<Duration> {
-        self.systemd.as_ref()?.liveness_interval()
+    fn before_recovery(&self) {
+        self.report(Startup::Booting);
     }
 
-    fn on_live(&self) {
+    fn liveness_interval(&self) -> Option<Duration> {
+        self.systemd.as_ref().map(Notifier::interval)
+    }
+
+    fn on_live(&self, has_leader: bool) {
         if let Some(systemd) = &self.systemd {
-            systemd.report_live();
+            systemd.report_live(has_leader);
         }
     }
 }

@@ -48,7 +48,10 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Called each time that the check of `/livez` has passed. It must not block.
-    fn on_live(&self) {}
+    fn on_live(&self, _has_leader: bool) {}
+
+    /// Called when the member has stopped, before it rewrites its files for `cluster recover`.
+    fn before_recovery(&self) {}
 }
 
 /// How far a member is on its way to stopping. The phase never decreases.

@@ -57,7 +57,7 @@ impl Listeners {
         self.runtime.spawn(async move {
             loop {
                 if oxetcd_http::is_live(&*handler).await {
-                    host.on_live();
+                    host.on_live(handler.shared.status.leader() != api::MemberId::NONE);
                 }
                 tokio::time::sleep(interval).await;
             }

@@ -100,8 +100,10 @@ pub fn run(
     let acceptor_config = config.clone();
     let acceptor_running = running.clone();
     let acceptor_lifecycle = lifecycle.clone();
+    let acceptor_host = host.clone();
     spawn_in(lifecycle, "acceptor", move || {
-        let exit = serve(&acceptor_config, verify, &acceptor_lifecycle, host, &acceptor_running);
+        let exit =
+            serve(&acceptor_config, verify, &acceptor_lifecycle, acceptor_host, &acceptor_running);
         acceptor_lifecycle.report_exit(exit);
     })?;
     let fatal = match lifecycle.take_exit()? {
@@ -119,6 +121,7 @@ pub fn run(
         *running.lock() = None;
         drop(close_audit);
         lifecycle.wait_for_threads();
+        host.before_recovery();
 
         let initial = Ok(InitialCluster::default());
         let boot = boot_config(&config, initial, Clock::start(), PendingIo::default())?;

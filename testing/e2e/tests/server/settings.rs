@@ -45,11 +45,11 @@ fn member_that_waits_for_a_quorum_tells_systemd() {
     let dir = TempDir::new("notify-waiting");
     let socket = UnixDatagram::bind(dir.join("notify")).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let wait_for = |prefix: &str| loop {
+    let wait_for = |expected: &str| loop {
         let mut buffer = [0; 256];
         let length = socket.recv(&mut buffer).unwrap();
         let message = text(&buffer[..length]);
-        if message.starts_with(prefix) {
+        if message.contains(expected) {
             break message;
         }
         assert!(!message.starts_with("READY=1"), "the member is ready without a quorum");
@@ -58,11 +58,27 @@ fn member_that_waits_for_a_quorum_tells_systemd() {
     let mut launches = cluster::plan(&oxetcd_binary(), dir.path(), 2);
     launches[0].env.insert("NOTIFY_SOCKET".into(), dir.join("notify").display().to_string());
 
-    let _first = launches[0].spawn();
+    // Store enough data for reading it to count as progress.
+    let servers = [launches[0].spawn(), launches[1].spawn()];
+    wait_for("READY=1");
+    let address = launches[0].client_url().replace("http://", "");
+    let put = format!(r#"{{"key": "AAAA", "value": "{}"}}"#, "A".repeat(1 << 20));
+    for _ in 0..3 {
+        assert_eq!(oxetcd_e2e::web::send(&address, "POST", "/v3/kv/put", &[], &put).status, 200);
+    }
+    drop(servers);
 
-    // The machine's boot would never finish if the wait extended the start timeout.
-    let extends_timeout = || wait_for("STATUS=Waiting for a quorum").contains("EXTEND_TIMEOUT");
-    assert!(!(0..30).all(|_| extends_timeout()));
+    launches[0].flags.push("--scrub-interval=1s".into());
+    let _first = launches[0].spawn();
+    if !wait_for("EXTEND_TIMEOUT_USEC=").contains("STATUS=Waiting") {
+        // The report that ends a slow boot may extend the timeout once more.
+        wait_for("STATUS=Waiting");
+    }
+
+    // The machine's boot would never finish if the wait or the scrubs extended the timeout.
+    for _ in 0..4 {
+        assert!(!wait_for("STATUS=Waiting for a quorum").contains("EXTEND_TIMEOUT_USEC="));
+    }
 
     let _second = launches[1].spawn();
     wait_for("READY=1");
