@@ -97,7 +97,7 @@ backup:
 
 # Restores a backup if all volumes are empty.
 restore:
-  # Without persistence, it defaults to backup.url.
+  # Without persistence, the pods always restore the latest state of backup.url.
   url: ""
   # latest, a time, or a revision as a string (--set-string).
   to: latest

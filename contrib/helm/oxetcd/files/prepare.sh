@@ -24,6 +24,10 @@ if [ "${LIVE_SELECTOR:-$SELECTOR}" != "$SELECTOR" ]; then
   fail "the pod selector cannot change from $LIVE_SELECTOR. Revert nameOverride."
 fi
 
+if [ "${LIVE_PERSISTENCE:-$PERSISTENCE}" != "$PERSISTENCE" ]; then
+  fail "persistence.enabled cannot change. Revert it, or restore a backup into a new release."
+fi
+
 if [ "${LIVE_PEER_SOURCE:-$PEER_SOURCE}" != "$PEER_SOURCE" ]; then
   fail "the source of peer certificates would change from $LIVE_PEER_SOURCE to $PEER_SOURCE, which" \
     "running members may not trust. Revert the tls values. If each source already trusts the CA" \
@@ -50,7 +54,7 @@ if ! members=$(etcdctl member list); then
 fi
 
 surplus=
-healthy_endpoints=$ETCDCTL_ENDPOINTS
+surplus_endpoints=
 remaining_voters=0
 IFS='
 '
@@ -68,7 +72,7 @@ for member in $members; do
     # Remove unhealthy members first, because the quorum may need the healthy ones until then.
     if ETCDCTL_ENDPOINTS=${url%:*}:2379 etcdctl endpoint health; then
       surplus="$surplus ${member%%,*}"
-      healthy_endpoints=$healthy_endpoints,${url%:*}:2379
+      surplus_endpoints="$surplus_endpoints ${url%:*}:2379"
     else
       surplus="${member%%,*} $surplus"
     fi
@@ -94,8 +98,12 @@ if [ "$remaining_voters" -ne "$REPLICAS" ] || ! etcdctl endpoint health; then
 fi
 
 # Removing the leader would stop all writes, including the next removal, until an election.
-ETCDCTL_ENDPOINTS=$healthy_endpoints etcdctl move-leader "$remaining_id" ||
-  echo "Continuing, because the leader may run outside of this StatefulSet."
+for endpoint in $surplus_endpoints; do
+  is_leader=$(ETCDCTL_ENDPOINTS=$endpoint etcdctl endpoint status | awk -F ', ' '{ print $9 }')
+  if [ "$is_leader" = true ]; then
+    ETCDCTL_ENDPOINTS=$endpoint etcdctl move-leader "$remaining_id"
+  fi
+done
 
 for id in $surplus; do
   etcdctl member remove "$id"

@@ -56,6 +56,8 @@
 {{- fail "persistence.enabled=false needs backup.url, because the data would be lost with the pods" }}
 {{- else if lt (int .Values.replicas) 3 }}
 {{- fail "persistence.enabled=false needs at least 3 replicas, because each new pod gets its data from the others" }}
+{{- else if or (ne .Values.restore.to "latest") .Values.restore.timeline (not (has .Values.restore.url (list "" .Values.backup.url))) }}
+{{- fail "persistence.enabled=false restores only the latest state of backup.url, because each loss of all pods would return to the same old state; remove restore.url, restore.to and restore.timeline, and see the README" }}
 {{- else if and .Values.backup.recipients (not .Values.restore.identitySecret) }}
 {{- fail "persistence.enabled=false needs restore.identitySecret, because the pods could not decrypt their backup" }}
 {{- end }}

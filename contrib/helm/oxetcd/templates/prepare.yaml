@@ -3,6 +3,7 @@
 {{- $peerSecret := printf "secret/%s" (include "oxetcd.tlsSecret" (list . "peer")) }}
 {{- $state := dict
   "REPLICAS" (toString .Values.replicas)
+  "PERSISTENCE" (toString .Values.persistence.enabled)
   "SELECTOR" (include "oxetcd.selector" . | fromYaml | toJson)
   "PEER_URL" (printf "%s://%s-N.%s:2380" (include "oxetcd.scheme" .) (include "oxetcd.name" .) (include "oxetcd.domain" .))
   "PEER_SOURCE" (ternary "cert-manager" $peerSecret .Values.tls.certManager.enabled) }}
