@@ -112,8 +112,8 @@ class Writer:
     def step(self, name, max_pause=PLANNED, is_seamless=False, loss_window=None):
         """Checks the pause of writes during the block, and that all earlier writes still exist.
 
-        With `is_seamless`, no connection may fail. With a `loss_window`, only the writes that were
-        acknowledged that many seconds before the block must exist.
+        With `is_seamless`, no connection may fail. With a `loss_window`, the writes of that many
+        seconds before the pause may be lost.
         """
         started = time.monotonic()
         self.failed_connections = 0
@@ -122,7 +122,7 @@ class Writer:
 
         acknowledged = self.acknowledged.copy()
         times = [started, *sorted(at for at in acknowledged.values() if at > started)]
-        pause = max(later - earlier for earlier, later in zip(times, times[1:]))
+        pause, paused_at = max((end - start, start) for start, end in zip(times, times[1:]))
         stored = self.client.wait_for(f"get --prefix --keys-only {self.prefix}").split()
         lost = acknowledged.keys() - stored
         log(f"{name}: took {times[-1] - started:.0f} s, paused {pause:.1f} s, lost {len(lost)} of "
@@ -131,8 +131,8 @@ class Writer:
         assert pause <= max_pause, f"writes paused for more than {max_pause} s"
         assert not (is_seamless and self.failed_connections), "connections have failed"
         for key in lost:
-            age = started - self.acknowledged.pop(key)
-            assert loss_window and age <= loss_window, f"lost {key}, written {age:.1f} s earlier"
+            age = paused_at - self.acknowledged.pop(key)
+            assert loss_window and 0 <= age <= loss_window, f"lost {key} at the age of {age:.1f} s"
 
 
 def tls_flags(ca, identity):

@@ -84,7 +84,8 @@ class Release(Namespace):
 
         assert not hook_log, hook_log
         self.run("kubectl apply -f -", input=as_stream(phases[""]))
-        self.run_hooks(phases["post"])
+        hook_log = self.run_hooks(phases["post"])
+        assert not hook_log, hook_log
 
     def run_hooks(self, hooks):
         """Runs hooks in the order of their weights. Returns the log of a job that fails."""

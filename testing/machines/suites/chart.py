@@ -52,19 +52,34 @@ def backup_flags(release):
     return "-f backup.yaml"
 
 
-def kill_members(release):
-    """Kills all members at once and deletes their pods, so that none can upload anything more."""
-    release.run(f"kubectl delete pod {' '.join(ALL_PODS)} --wait=false")
+def kill_pods(release, *pods):
+    """Deletes pods and kills their members at once, so that those can hand over nothing."""
+    release.run(f"kubectl delete pod {' '.join(pods)} --wait=false")
+    flags = [f"--advertise-client-urls=https://{pod}.etcd-peers.{release.name}." for pod in pods]
+
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             command = (process / "cmdline").read_text()
-            if command.startswith("/usr/local/bin/etcd\0") and release.name in command:
+            if any(flag in command for flag in flags):
                 os.kill(int(process.name), signal.SIGKILL)
 
 
-def test_without_persistent_volumes(release):
+def recover(release, survivor):
+    command = f"kubectl exec {survivor} -- etcdctl cluster recover"
+    dry_run = f"{command} --dry-run"
+    wait_until("the lost quorum", lambda: release.run(dry_run, False).returncode == 0)
+
+    release.run(f"{command} --yes")
+    release.voters(3)
+
+
+def empty_dir_flags(release):
     release.run("cat >values.yaml", input=release.documented("persistence", "yaml"))
-    release.install(f"{backup_flags(release)} -f values.yaml")
+    return f"{backup_flags(release)} -f values.yaml"
+
+
+def test_empty_dir_loses_all_pods(release):
+    release.install(empty_dir_flags(release))
     assert not release.get("persistentvolumeclaims")["items"]
     release.upgrade("--set persistence.enabled=true", error="cannot change")
 
@@ -79,19 +94,45 @@ def test_without_persistent_volumes(release):
         assert not first.items() & release.voters(3).items()
 
         with writer.step("loss of all pods", OUTAGE, loss_window=BACKUP_WINDOW_SECONDS):
-            kill_members(release)
+            kill_pods(release, *ALL_PODS)
             killed = time.monotonic()
             release.wait_for_rollout()
 
         # Nothing that the restored cluster has acknowledged is in the backup yet.
         wait_until("a new timeline", lambda: "pending" in release.run(list_backup).stdout)
-        with writer.step("second loss of all pods", OUTAGE, loss_window=time.monotonic() - killed):
-            kill_members(release)
+        since_first_loss = time.monotonic() - killed
+        with writer.step("second loss of all pods", OUTAGE, loss_window=since_first_loss):
+            kill_pods(release, *ALL_PODS)
             release.wait_for_rollout()
 
         wait_until("the new backup", lambda: "superseded" in release.run(list_backup).stdout)
         release.run(verify)
         release.voters(3)
+
+
+def test_empty_dir_loses_some_pods(release):
+    flags = empty_dir_flags(release)
+    release.run(f"helm install etcd {CHART} {flags} --set restore.allowEmpty=false")
+    read_log = "kubectl logs etcd-0 --tail 1"
+    wait_until("the refusal", lambda: "allow-empty" in release.run(read_log, False).stdout)
+    release.uninstall()
+
+    release.install(flags)
+    with release.writer() as writer:
+        with writer.step("loss of the leader's pod", FAILOVER):
+            kill_pods(release, release.client.leader())
+            release.voters(3)
+
+        # The new pods must not restore the backup while the survivor has newer data.
+        survivor = release.client.leader()
+        with writer.step("loss of two pods", OUTAGE):
+            kill_pods(release, *(pod for pod in ALL_PODS if pod != survivor))
+            wait_until("the new pods", lambda: all(map(is_running, release.pods().values())))
+            recover(release, survivor)
+
+
+def is_running(pod):
+    return pod["status"]["phase"] == "Running" and "deletionTimestamp" not in pod["metadata"]
 
 
 def test_existing_secrets_auth_and_restore(release):
@@ -162,7 +203,10 @@ def test_scaling_with_auth(release):
         release.helm("helm test etcd")
         release.move_leader("etcd-4")
         with writer.step("scale down, which removes the leader"):
+            release.run("kubectl logs --follow etcd-4 >etcd-4.log 2>&1 &")
             release.helm("helm rollback etcd 1")
+        log = (release.directory / "etcd-4.log").read_text()
+        assert "leadership transfer finished" in log.partition('"removed member"')[0]
         assert release.voters(3) == first
 
         # A rejected password is no evidence that there are no members to remove.
@@ -340,13 +384,9 @@ def test_lost_pods_and_secrets(release):
 
         # The leader has all acknowledged writes.
         survivor = release.client.leader()
-        recover = f"kubectl exec {survivor} -- etcdctl cluster recover"
         with writer.step("loss of two volumes", OUTAGE):
             release.lose_volumes(*(pod for pod in ALL_PODS if pod != survivor))
-            dry_run = f"{recover} --dry-run"
-            wait_until("the lost quorum", lambda: release.run(dry_run, False).returncode == 0)
-            release.run(f"{recover} --yes")
-            release.voters(3)
+            recover(release, survivor)
 
 
 def test_scale_down_to_one_without_tls(release):
@@ -370,7 +410,13 @@ def test_scale_down_to_one_without_tls(release):
 
 
 def test_sync_refuses_unsafe_changes(release):
-    release.sync()
+    release.run(f"kubectl create secret generic etcd-root '--from-literal=password={PASSWORD}'")
+    release.sync("--set auth.rootPasswordSecret=etcd-root")
+    release.wait_for_rollout()
+    release.connect()
+    assert "permission denied" in release.client.run("get a", False).stderr
+
+    release.sync("--set persistence.enabled=false,backup.url=s3://a", error="cannot change")
     release.sync("--set tls.enabled=false", error="cannot change")
     release.sync("--set fullnameOverride=other", error="cannot change")
     release.sync("--set nameOverride=etcd", error="selector cannot change")

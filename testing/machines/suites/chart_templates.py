@@ -53,6 +53,8 @@ def test_invalid_values_are_rejected(_):
         ("persistence.enabled=false", "needs backup.url"),
         ("persistence.enabled=false,backup.url=s3://a,replicas=1", "at least 3"),
         ("persistence.enabled=false,backup.url=s3://a,backup.recipients={age1a}", "identitySecret"),
+        ("persistence.enabled=false,backup.url=s3://a,restore.url=s3://b", "only the latest"),
+        ("persistence.enabled=false,backup.url=s3://a,restore.timeline=a", "only the latest"),
         ("prometheusRule.enabled=true", "needs serviceMonitor"),
     ]:
         done = run(["helm", "template", "etcd", CHART, "--set", value], False)
@@ -79,6 +81,9 @@ def test_values_reach_the_resources(_):
         "startupProbe": {"enabled": False},
         "livenessProbe": {"tcpSocket": {"port": 2379}},
         "readinessProbe": {"periodSeconds": 7},
+        "backup": {"url": "file:///backup"},
+        "extraVolumes": [{"name": "backup", "persistentVolumeClaim": {"claimName": "backup"}}],
+        "extraVolumeMounts": [{"name": "backup", "mountPath": "/backup"}],
         "quotaBytes": "12Gi",
         "persistence": {"expandedSize": "30Gi"},
     }))
@@ -100,6 +105,7 @@ def test_values_reach_the_resources(_):
     assert "startupProbe" not in container and "httpGet" not in container["livenessProbe"]
     assert container["readinessProbe"]["periodSeconds"] == 7
     assert f"--quota-backend-bytes={12 << 30}" in container["command"]
+    assert "--backup-url=file:///backup" in container["command"]
 
 
 def test_cert_manager_has_a_separate_peer_ca(_):

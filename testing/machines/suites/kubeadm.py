@@ -4,7 +4,7 @@ import re
 from contextlib import contextmanager
 
 from lab import kubernetes
-from lab.client import FAILOVER, OUTAGE, Client, Writer, accepts, assert_only_client, tls_flags
+from lab.client import FAILOVER, OUTAGE, Client, Writer, assert_only_client, tls_flags
 from lab.downloads import REPOSITORY, go_etcd_tag
 from lab.kubernetes import NODES, PKI
 from lab.shell import ROOT, documented, log, run, wait_until
@@ -114,7 +114,9 @@ def test_from_go_etcd_and_back(writer):
 
 
 def check_ports(node):
-    assert accepts(node.address, 2380, PKI / "etcd/peer")
+    # A peer's certificate is valid only from its own address.
+    node.run(f"""cd /etc/kubernetes/pki/etcd
+        curl --fail --cacert ca.crt --cert peer.crt --key peer.key https://{node.address}:2380/version""")
     assert_only_client(node.address, PKI / "apiserver-etcd-client")
     assert_only_client(node.address, PKI / "etcd/healthcheck-client")
 
