@@ -49,9 +49,9 @@ pub struct Notifier {
 }
 
 impl Notifier {
-    /// Starts the thread. Returns `None` if `NOTIFY_SOCKET` is unset.
+    /// Starts the thread. Returns `None` if `NOTIFY_SOCKET` is unset or unusable.
     pub fn start() -> Option<Notifier> {
-        let socket = notify_socket()?;
+        let socket = Socket::open(&notify_socket()?).inspect_err(warn_not_notified).ok()?;
         let watchdog = watchdog_timeout();
         // Several reports fit into one timeout, so that a late one does no harm.
         let interval = watchdog.map_or(REPORT_INTERVAL, |timeout| REPORT_INTERVAL.min(timeout / 4));
@@ -89,7 +89,7 @@ struct Reporter {
 }
 
 impl Reporter {
-    fn run(mut self, socket: &OsStr, events: &mpsc::Receiver<Event>, interval: Duration) {
+    fn run(mut self, socket: &Socket, events: &mpsc::Receiver<Event>, interval: Duration) {
         let mut was_failing = false;
 
         while self.stage != Startup::Ready || self.watchdog.is_some() {
@@ -104,9 +104,9 @@ impl Reporter {
                 continue;
             }
 
-            let result = notify(socket, &lines.join("\n"));
+            let result = socket.send(&lines.join("\n"));
             if !was_failing && let Err(e) = &result {
-                tracing::warn!(error = %e, "failed to notify systemd for readiness");
+                warn_not_notified(e);
             }
             was_failing = result.is_err();
         }
@@ -175,7 +175,7 @@ fn watchdog_timeout() -> Option<Duration> {
             tracing::warn!(
                 variable,
                 value,
-                "ignoring the watchdog timeout; set it to 0 or to at least 1000000 microseconds"
+                "the watchdog is off; set its timeout to at least 1000000 microseconds"
             );
             None
         }
@@ -186,16 +186,36 @@ fn notify_socket() -> Option<std::ffi::OsString> {
     std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty())
 }
 
-/// Sends `message` to a Unix socket. A leading `@` selects the abstract namespace.
-fn notify(socket: &OsStr, message: &str) -> io::Result<()> {
-    let address = match socket.as_bytes().strip_prefix(b"@") {
-        Some(name) => platform::abstract_socket(name)?,
-        None => SocketAddr::from_pathname(socket)?,
-    };
+fn warn_not_notified(error: &io::Error) {
+    tracing::warn!(%error, "failed to notify systemd for readiness");
+}
 
-    let sender = UnixDatagram::unbound()?;
-    sender.send_to_addr(message.as_bytes(), &address)?;
-    Ok(())
+/// A socket that sends to systemd. It stays open, so that a member that has run out of file
+/// descriptors still resets its watchdog.
+struct Socket {
+    sender: UnixDatagram,
+    address: SocketAddr,
+}
+
+impl Socket {
+    /// A leading `@` in `path` selects the abstract namespace.
+    fn open(path: &OsStr) -> io::Result<Socket> {
+        let address = match path.as_bytes().strip_prefix(b"@") {
+            Some(name) => platform::abstract_socket(name)?,
+            None => SocketAddr::from_pathname(path)?,
+        };
+        Ok(Socket { sender: UnixDatagram::unbound()?, address })
+    }
+
+    fn send(&self, message: &str) -> io::Result<()> {
+        self.sender.send_to_addr(message.as_bytes(), &self.address)?;
+        Ok(())
+    }
+}
+
+/// Sends a single notification.
+fn notify(path: &OsStr, message: &str) -> io::Result<()> {
+    Socket::open(path)?.send(message)
 }
 
 /// Notifies systemd that the gateway or gRPC proxy is ready, with Go etcd's log messages.
