@@ -56,6 +56,8 @@
 {{- fail "persistence.enabled=false needs backup.url, because the data would be lost with the pods" }}
 {{- else if lt (int .Values.replicas) 3 }}
 {{- fail "persistence.enabled=false needs at least 3 replicas, because each new pod gets its data from the others" }}
+{{- else if not .Values.readinessProbe.enabled }}
+{{- fail "persistence.enabled=false needs the readiness probe, because a rolling update would delete each pod before the previous one has the data" }}
 {{- else if or (ne .Values.restore.to "latest") .Values.restore.timeline (not (has .Values.restore.url (list "" .Values.backup.url))) }}
 {{- fail "persistence.enabled=false restores only the latest state of backup.url, because each loss of all pods would return to the same old state; remove restore.url, restore.to and restore.timeline, and see the README" }}
 {{- else if and .Values.backup.recipients (not .Values.restore.identitySecret) }}
@@ -106,6 +108,9 @@ volume will do. */}}
   "quota-backend-bytes" "set quotaBytes instead"
   "auto-compaction-mode" "set autoCompactionMode instead"
   "auto-compaction-retention" "set autoCompactionRetention instead"
+  "restore-url" "set restore.url instead"
+  "restore-to" "set restore.to instead"
+  "restore-timeline" "set restore.timeline instead"
   "data-dir" "members would start without their data"
   "config-file" "members would ignore all flags of the chart"
   "force-new-cluster" "every pod would form its own cluster; use `etcdctl cluster recover`" }}
