@@ -8,6 +8,7 @@ import os
 import secrets
 import ssl
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta
 
 from .downloads import COREDNS, KUBERNETES, REPOSITORY
 from .host import GATEWAY, SHARED, WORK, serve
@@ -19,6 +20,8 @@ NODES = [Machine(1), Machine(2), Machine(3)]
 PKI = SHARED / "pki"
 # Released volumes are not reused.
 VOLUMES_PER_NODE = 60
+# As in fixtures/Corefile.
+DNS_TTL = timedelta(seconds=30)
 
 
 def start_nodes(version, *image_groups):
@@ -231,6 +234,11 @@ class Namespace:
     def roll(self):
         self.run("kubectl rollout restart statefulset etcd")
         self.wait_for_rollout()
+
+        # A faster rollout stops the writes only if the cache's timing is unlucky.
+        texts = [pod["metadata"]["creationTimestamp"] for pod in self.pods().values()]
+        times = [datetime.strptime(text, "%Y-%m-%dT%H:%M:%SZ") for text in texts]
+        assert max(times) - min(times) >= DNS_TTL, f"the pods restarted too quickly: {texts}"
 
     def lose_volumes(self, *pods):
         claims = " ".join(f"data-{pod}" for pod in pods)
