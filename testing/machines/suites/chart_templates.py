@@ -56,6 +56,7 @@ def test_invalid_values_are_rejected(_):
         ("persistence.enabled=false,backup.url=s3://a,restore.url=s3://b", "only the latest"),
         ("persistence.enabled=false,backup.url=s3://a,restore.timeline=a", "only the latest"),
         ("persistence.enabled=false,backup.url=s3://a,readinessProbe.enabled=false", "probe"),
+        ("extraArgs={--backup-url=s3://a}", "set backup.url"),
         ("extraArgs={--restore-to=5}", "set restore.to"),
         ("prometheusRule.enabled=true", "needs serviceMonitor"),
     ]:

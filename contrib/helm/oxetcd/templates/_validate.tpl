@@ -108,6 +108,7 @@ volume will do. */}}
   "quota-backend-bytes" "set quotaBytes instead"
   "auto-compaction-mode" "set autoCompactionMode instead"
   "auto-compaction-retention" "set autoCompactionRetention instead"
+  "backup-url" "set backup.url instead"
   "restore-url" "set restore.url instead"
   "restore-to" "set restore.to instead"
   "restore-timeline" "set restore.timeline instead"
