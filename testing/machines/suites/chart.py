@@ -114,7 +114,7 @@ def test_empty_dir_loses_some_pods(release):
     flags = empty_dir_flags(release)
     release.run(f"helm install etcd {CHART} {flags} --set restore.allowEmpty=false")
     read_log = "kubectl logs etcd-0 --tail 1"
-    wait_until("the refusal", lambda: "allow-empty" in release.run(read_log, False).stdout)
+    wait_until("the refusal", lambda: "no backup at" in release.run(read_log, False).stdout)
     release.uninstall()
 
     release.install(flags)
