@@ -236,9 +236,10 @@ fn failed_member_does_not_flush_its_backup() {
             timelines.flat_map(|timeline| timeline.path().join(kind).read_dir()).flatten().count()
         };
 
-        // The first change file is uploaded at once, and the next one only after the interval.
+        // One change file follows the snapshot at once, unless that has all changes. The next one
+        // waits for the interval.
         let client = server.client();
-        while objects("changes") == 0 {
+        while objects("snapshots") == 0 {
             client.put("k", "v").await?;
         }
 
