@@ -16,6 +16,7 @@ from lab.release import CHART, Release
 from lab.runner import exclusive
 from lab.shell import FIXTURES, ROOT, wait_until
 
+# The runner finds tests in this module, so the import makes these part of the suite.
 from .chart_templates import *
 
 PASSWORD = "a pa$$word: with spaces"

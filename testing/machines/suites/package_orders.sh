@@ -11,6 +11,7 @@ trap 'echo "failed: $BASH_COMMAND" >&2; exit 1' ERR
 ours=/shared/oxetcd.deb
 theirs=$2
 data=/var/lib/etcd/default/member/kept
+# Only the test machines have this file, so the script stops on any other host.
 [ -f $ours ]
 
 # The distribution's etcd may be older than 3.5.
