@@ -12,6 +12,7 @@ use crate::state::Raft;
 use crate::tracker::Tracker;
 use api::raft::{Message, MessageType, Snapshot};
 use api::{LogIndex, MemberId, Term};
+use bytes::Bytes;
 
 impl Raft {
     pub fn step_follower(&mut self, m: Message) -> Result<(), Error> {
@@ -42,7 +43,7 @@ impl Raft {
                 // Skip PreVote, because the leader itself requested this election.
                 self.maybe_campaign(Campaign::Transfer);
             }
-            T::MsgReadIndexResp => {
+            T::MsgReadIndexResp if self.can_confirm_leader() => {
                 let request_ctx = m.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
                 self.read_states.push(ReadState { index: m.index, request_ctx });
             }
@@ -50,6 +51,11 @@ impl Raft {
         }
 
         Ok(())
+    }
+
+    /// Returns whether this node can vouch that it has taken no part in a later term.
+    fn can_confirm_leader(&self) -> bool {
+        self.term >= self.forgotten_term || failpoint::mutant!("forgottenTermIgnored")
     }
 
     fn forward_proposal(&mut self, m: Message) -> Result<(), Error> {
@@ -170,10 +176,12 @@ impl Raft {
             );
         }
 
+        // Returning the context confirms the leader's pending reads.
+        let context = if self.can_confirm_leader() { m.context } else { Bytes::new() };
         self.send(Message {
             kind: MessageType::MsgHeartbeatResp,
             to: m.from,
-            context: m.context,
+            context,
             ..Message::default()
         });
     }

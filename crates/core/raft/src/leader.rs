@@ -197,18 +197,23 @@ impl Raft {
             return false;
         }
 
-        // The leader may skip confirming the read with a quorum only if it is itself the sole
-        // voter. A removed leader must ask the one remaining voter.
-        let mut is_sole_voter = self.tracker.is_sole_voter(self.id);
-        if failpoint::mutant!("readWithoutQuorum") {
-            is_sole_voter = true;
-        }
-        if is_sole_voter || self.config.read_only == ReadOnlyOption::LeaseBased {
+        if self.config.read_only == ReadOnlyOption::LeaseBased
+            || failpoint::mutant!("readWithoutQuorum")
+        {
             self.respond_to_read(self.log.committed, m);
             return false;
         }
 
-        self.read_only.add(self.id, self.log.committed, m)
+        let voters = &self.tracker.config.voters;
+        let is_added = self.read_only.add(self.id, voters, self.log.committed, m);
+        self.release_confirmed_reads();
+        is_added && self.read_only.is_newest_pending()
+    }
+
+    fn release_confirmed_reads(&mut self) {
+        for read in self.read_only.take_confirmed(&self.tracker.config.voters) {
+            self.respond_to_read(read.index, read.request);
+        }
     }
 
     /// Handles the reads that waited for the first commit of the term, confirming them all with one
@@ -287,10 +292,8 @@ impl Raft {
             return;
         }
 
-        let confirmed = self.read_only.confirm(m.from, &m.context, &self.tracker.config.voters);
-        for (index, request) in confirmed {
-            self.respond_to_read(index, request);
-        }
+        self.read_only.confirm(m.from, &m.context);
+        self.release_confirmed_reads();
     }
 
     /// Transfers leadership to `to` once its log has caught up. Proposals are dropped during the

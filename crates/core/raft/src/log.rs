@@ -16,7 +16,7 @@ use api::{LogIndex, Term};
 use std::collections::VecDeque;
 
 /// A batch of entries that the application is applying.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Applying {
     last_index: LogIndex,
     /// Encoded size of the entries, which counts toward `applying_bytes_max`.
@@ -26,7 +26,7 @@ struct Applying {
 }
 
 /// The raft log, which combines stable storage with the unstable tail.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Log {
     pub storage: MemoryStorage,
     pub unstable: Unstable,

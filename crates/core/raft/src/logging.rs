@@ -23,7 +23,7 @@ pub struct LogLine {
 const LOG_LINES_MAX: usize = 10_000;
 
 /// Log lines that the application has not fetched yet.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LogBuffer {
     level: Option<LogLevel>,
     lines: Vec<LogLine>,

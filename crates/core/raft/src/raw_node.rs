@@ -30,7 +30,7 @@ use api::{LogIndex, LogPosition, MemberId, Term};
 use bytes::Bytes;
 
 /// A raft node, driven entirely by calls from the application.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RawNode {
     raft: Raft,
     /// The soft state most recently reported in a `Ready`, kept to detect changes.
@@ -167,6 +167,13 @@ impl RawNode {
     /// persisted.
     pub fn set_vote_floor(&mut self, floor: LogPosition) {
         self.raft.vote_floor = floor;
+    }
+
+    /// Declares that this node may have voted or acknowledged entries in `term` before it lost data.
+    /// It then confirms no reads for a leader of an earlier term, because it may have helped to
+    /// replace that leader. The term is not persisted.
+    pub fn set_forgotten_term(&mut self, term: Term) {
+        self.raft.forgotten_term = term;
     }
 
     /// Sets whether an election timeout starts a campaign. If not, the node only forgets its

@@ -15,7 +15,7 @@ use api::raft::{Entry, HardState, Message, MessageType};
 use api::{LogIndex, LogPosition, MemberId, Term};
 
 /// The raft state machine of one node. [`crate::RawNode`] is its public wrapper.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Raft {
     pub id: MemberId,
     pub config: Config,
@@ -24,6 +24,8 @@ pub(crate) struct Raft {
     pub vote: MemberId,
     /// See [`crate::RawNode::set_vote_floor`].
     pub vote_floor: LogPosition,
+    /// See [`crate::RawNode::set_forgotten_term`].
+    pub forgotten_term: Term,
     /// See [`crate::RawNode::set_may_campaign`].
     pub may_campaign: bool,
     pub role: Role,
@@ -86,6 +88,7 @@ impl Raft {
             term: hard_state.term,
             vote: hard_state.vote,
             vote_floor: LogPosition::default(),
+            forgotten_term: Term(0),
             may_campaign: true,
             role: Role::Follower,
             leader: MemberId::NONE,

@@ -76,6 +76,9 @@ impl Raft {
             // Term 0 marks a local message or a request forwarded to the leader.
             Term(0) => true,
             term if term > self.term => self.handle_higher_term(&m),
+            _ if m.kind == T::MsgReadIndexResp && failpoint::mutant!("oldReadIndexAccepted") => {
+                true
+            }
             term if term < self.term => {
                 self.handle_lower_term(&m);
                 false
@@ -277,7 +280,8 @@ fn well_formed(m: &Message) -> bool {
             m.term != Term(0) && m.snapshot.as_ref().is_some_and(|s| s.metadata.term <= m.term)
         }
         T::MsgProp => !m.entries.is_empty(),
-        T::MsgReadIndex | T::MsgReadIndexResp => m.entries.len() == 1,
+        T::MsgReadIndex => m.entries.len() == 1,
+        T::MsgReadIndexResp => m.term != Term(0) && m.entries.len() == 1,
         T::MsgTransferLeader => true,
         T::MsgStorageAppendResp | T::MsgStorageApplyResp => true,
         // All other message types must have a term, because `step` treats term 0 as a local message

@@ -91,12 +91,6 @@ impl Tracker {
         Inflights::new(self.inflight_messages_max, self.inflight_bytes_max)
     }
 
-    /// Returns whether `id` is the only voter.
-    pub(crate) fn is_sole_voter(&self, id: MemberId) -> bool {
-        let voters = &self.config.voters;
-        voters.outgoing.is_empty() && voters.incoming.len() == 1 && voters.incoming.contains(id)
-    }
-
     /// Returns the IDs of all members except `id`, in ascending order.
     pub(crate) fn peers(&self, id: MemberId) -> Vec<MemberId> {
         self.progress.keys().copied().filter(|other| *other != id).collect()

@@ -15,7 +15,7 @@ use api::{LogIndex, Term};
 use std::collections::VecDeque;
 
 /// Log entries and a raft snapshot that are not yet known to be durable.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Unstable {
     snapshot: Option<Snapshot>,
     snapshot_in_progress: bool,

@@ -26,6 +26,12 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "readBeforeFirstCommit",
         "a leader confirms reads before it has committed anything in its term",
     ),
+    ("requesterConfirmsAllReads", "a delayed ReadIndex request confirms other members' reads"),
+    ("nonVoterConfirmsOwnRead", "a learner or a removed member counts for its own read"),
+    ("leaderConfirmsOwnReadTwice", "a leader counts both as the leader and as the requester"),
+    ("readIgnoresOutgoingVoters", "half of a joint configuration confirms a read"),
+    ("oldReadIndexAccepted", "a follower accepts a read index from an earlier term"),
+    ("forgottenTermIgnored", "a member that has lost its vote confirms the deposed leader"),
     ("applyBeforeDurable", "entries are applied before they are durable in the local WAL"),
     ("logSyncSkipped", "the WAL is not synced"),
     (

@@ -14,6 +14,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
        sim --disasters --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --procedures --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --rules --seeds 0..3
+       sim --reads --seeds 0..6
        sim --backups --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --locks --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --memory --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
@@ -32,6 +33,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
   --disasters        simulate operator mistakes and correlated faults; one seed in 20 is run twice
   --procedures       simulate generated operator procedures; one seed in 20 is run twice
   --rules            check the integrity rules exhaustively; the seed selects the model
+  --reads            check linearizable reads exhaustively; the seed selects the cluster
   --backups          simulate backups and restores; one seed in 20 is run twice
   --locks            simulate locks and elections; one seed in 20 is run twice
   --memory           simulate clients that compete for memory
@@ -179,15 +181,22 @@ fn run_seeds(args: &Args) -> u64 {
 /// A simulation's flag, the mutants that it detects, and the function that runs one seed.
 type Simulation = (&'static str, &'static [&'static str], RunEpisodes);
 
-const SIMULATIONS: [Simulation; 8] = [
+const SIMULATIONS: [Simulation; 9] = [
     ("--disasters", sim::disaster::MUTANTS, sim::disaster::run),
     ("--procedures", sim::disaster::PROCEDURE_MUTANTS, sim::disaster::run_procedure),
     ("--rules", sim::rules::MUTANTS, sim::rules::run),
+    ("--reads", sim::rules::reads::MUTANTS, sim::rules::reads::run),
     ("--backups", sim::backup::MUTANTS, sim::backup::run),
     ("--locks", sim::locks::MUTANTS, sim::locks::run),
     ("--memory", sim::memory::MUTANTS, sim::memory::run),
     ("--tenants", sim::cluster::tenants::MUTANTS, sim::cluster::tenants::run),
     ("--hangs", sim::cluster::hangs::MUTANTS, sim::cluster::hangs::run),
+];
+
+/// The exhaustive models, each with the mutants that it must detect in addition to a simulation.
+const MODELS: [(Simulation, std::ops::Range<u64>); 2] = [
+    (("--rules", sim::rules::SHARED_MUTANTS, sim::rules::run), 0..2),
+    (("--reads", sim::rules::reads::SHARED_MUTANTS, sim::rules::reads::run), 0..6),
 ];
 
 /// Returns the first seed that detects the mutant (deliberate bug) `name`, and the error it
@@ -197,11 +206,15 @@ fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
     let enable_mutant =
         || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
 
-    if sim::rules::SHARED_MUTANTS.contains(&name) {
+    for ((mode, mutants, run), mut models) in MODELS {
+        if !mutants.contains(&name) {
+            continue;
+        }
+
         enable_mutant();
-        let violation = (0..2).find_map(|model| sim::rules::run(model, false).err());
+        let violation = models.find_map(|model| run(model, false).err());
         failpoint::mutant::switch_to(None).expect("disabling mutants cannot fail");
-        println!("| `{name}` | | --rules | {:.120} |", violation?);
+        println!("| `{name}` | | {mode} | {:.120} |", violation?);
     }
 
     // Some mutants belong to a simulation other than the cluster simulation.

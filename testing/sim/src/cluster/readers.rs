@@ -95,14 +95,18 @@ impl World {
             writer.on_ready(pending.sent_us, self.queue.now_us());
         }
 
-        // Skip the quorum check after a membership change, because the leader's current voter set
-        // is not known here.
+        // Skip the quorum check if the voters can change, because the leader's view of them is not
+        // known here. A replica that joins by itself stays a learner.
         let is_linearizable = matches!(pending.kind, CallKind::Read { linearizable: true });
         let has_initial_members = self.history.last_conf_change() <= self.plan.members;
-        if is_linearizable && has_initial_members {
+        let only_adds_replica = self.plan.replicas && !self.plan.reconfigure;
+        if is_linearizable && (has_initial_members || only_adds_replica) {
+            let (_, members) = &self.members;
+            let voters = members.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
+
             self.report.confirmed_reads += u64::from(self.plan.members > 1);
             self.confirmations
-                .check(pending.sent_us, self.plan.members)
+                .check(id, pending.sent_us, &voters)
                 .map_err(|e| format!("{id:x}: {e}"))?;
         }
         self.report.replica_reads += u64::from(is_linearizable && self.is_replica(id));

@@ -2,10 +2,12 @@
 //!
 //! The models call the production types `History`, `Floor`, `Evidence` and `Restart`. Raft is
 //! abstract: an election or a replication between two members is one step, and any member may be
-//! left out of any step, which covers crashes and partitions.
+//! left out of any step, which covers crashes and partitions. The model of [`reads`] runs the real
+//! raft nodes instead.
 
 mod disputes;
 mod elections;
+pub mod reads;
 
 use crate::disaster::Report;
 use api::{Identity, MemberId};
@@ -37,9 +39,7 @@ fn identity(member: usize) -> Identity {
 /// # Errors
 /// Returns the violated property, and the shortest series of actions that violates it.
 pub fn run(number: u64, _verbose: bool) -> Result<Report, String> {
-    // The checker has its own thread, and mutants are thread-local.
-    let mut names = failpoint::mutant::MUTANTS.iter().map(|(name, _)| *name);
-    let mutant = names.find(|name| failpoint::mutant::is_on(name));
+    let mutant = active_mutant();
 
     match number {
         0 => check(disputes::Disputes { mutant }),
@@ -47,6 +47,12 @@ pub fn run(number: u64, _verbose: bool) -> Result<Report, String> {
         2 => check(elections::Elections { mutant, elections: 3, writes: 1, faults: 2 }),
         _ => Ok(Report::new()),
     }
+}
+
+/// Returns the calling thread's mutant. A model must enable it again on the checker's own thread.
+fn active_mutant() -> Option<&'static str> {
+    let mut names = failpoint::mutant::MUTANTS.iter().map(|(name, _)| *name);
+    names.find(|name| failpoint::mutant::is_on(name))
 }
 
 fn check<M>(model: M) -> Result<Report, String>

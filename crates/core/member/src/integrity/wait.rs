@@ -232,11 +232,12 @@ impl<T> Member<T> {
         self.provenance_state.save(&mut self.out.wal_tasks);
     }
 
-    /// Tells raft which logs this member may vote for.
+    /// Tells raft which logs this member may vote for, and which leaders it may confirm.
     pub(crate) fn update_vote_floor(&mut self) {
         let floor =
             if self.is_fenced() { FENCED_FLOOR } else { self.provenance().floor.position() };
         self.raft.set_vote_floor(floor);
+        self.raft.set_forgotten_term(self.provenance().floor.lost().term);
     }
 
     // ---- Fences ----

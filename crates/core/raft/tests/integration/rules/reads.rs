@@ -247,3 +247,50 @@ fn read_without_exactly_one_context_is_rejected() {
         assert_eq!(raw.step(request), Err(raft::Error::Malformed));
     }
 }
+
+/// Returns a ReadIndex message of this `kind` and `term` from member `id`.
+fn read_message(id: u64, kind: MessageType, term: u64) -> Message {
+    let entries = vec![Entry { data: "read".into(), ..Entry::default() }];
+    Message { entries, ..from(id, kind, term) }
+}
+
+#[test]
+fn follower_of_three_gets_its_read_index_without_a_heartbeat() {
+    let mut raw = leader();
+    request_read(&mut raw, "earlier");
+
+    raw.step(read_message(2, MessageType::MsgReadIndex, 0)).expect("the message is accepted");
+    let ready = raw.ready();
+
+    let sent: Vec<_> = ready.messages.iter().map(|m| (m.kind, m.to)).collect();
+    assert_eq!(sent, [(MessageType::MsgReadIndexResp, MemberId(2))]);
+    assert_eq!(ready.read_states, [], "the request may be older than the leader's own read");
+}
+
+#[test]
+fn follower_of_five_needs_one_more_voter() {
+    let mut raw = voters(&[1, 2, 3, 4, 5]).build_leader();
+    for peer in [2, 3] {
+        let acked = ack(&raw, peer, 1);
+        step(&mut raw, acked);
+    }
+
+    let sent = step(&mut raw, read_message(2, MessageType::MsgReadIndex, 0));
+    assert_eq!(of_kind(&sent, MessageType::MsgReadIndexResp), []);
+
+    for (peer, responses) in [(2, 0), (3, 1)] {
+        let response = Message { context: sent[0].context.clone(), ..heartbeat_resp(&raw, peer) };
+        let sent = step(&mut raw, response);
+        assert_eq!(of_kind(&sent, MessageType::MsgReadIndexResp).len(), responses);
+    }
+}
+
+#[test]
+fn follower_accepts_a_read_index_only_in_its_term() {
+    let mut raw = voters(&[1, 2, 3]).terms(&[5]).build();
+
+    for (term, states) in [(0, 0), (4, 0), (5, 1)] {
+        let _malformed = raw.step(read_message(2, MessageType::MsgReadIndexResp, term));
+        assert_eq!(confirmed(&mut raw).len(), states, "term {term}");
+    }
+}
