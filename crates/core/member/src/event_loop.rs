@@ -28,6 +28,9 @@ pub enum Input<T> {
     Raft(Box<PeerMessage>),
     /// The transport could not reach this peer, so messages in flight are probably lost.
     Unreachable(MemberId),
+    /// All streams to and from this peer have closed, and a new one could not be opened. This input
+    /// must follow the messages that those streams have carried.
+    Disconnected(MemberId),
     /// The database snapshot for peer `to` was delivered, or its transfer failed.
     SnapshotStatus { to: MemberId, arrived: bool },
     /// The time at which each connected peer became active, by member ID. The runtime must supply
@@ -163,6 +166,7 @@ impl<T: Responder> Member<T> {
             Input::Raft(peer) if self.backpressure.accepts(&peer.message) => self.receive(*peer),
             Input::Raft(_) => {}
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
+            Input::Disconnected(peer) => self.on_disconnected(peer),
             Input::SnapshotStatus { to, arrived } => self.report_snapshot(to, arrived),
             Input::ActivePeers(since_ms) => self.active_since = since_ms,
             Input::Io(progress) => self.health.io = progress,

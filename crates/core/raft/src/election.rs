@@ -78,48 +78,49 @@ impl Raft {
     }
 
     fn campaign(&mut self, campaign: Campaign) {
-        let (request_kind, response_kind, term) = match campaign {
-            Campaign::PreVote => {
-                self.become_pre_candidate();
-                (MessageType::MsgPreVote, MessageType::MsgPreVoteResp, self.term + 1)
+        match campaign {
+            Campaign::PreVote => self.become_pre_candidate(),
+            Campaign::Vote | Campaign::Transfer => self.become_candidate(),
+        }
+
+        self.request_votes(campaign);
+    }
+
+    /// Asks each voter that has not responded in this campaign.
+    pub fn request_votes(&mut self, campaign: Campaign) {
+        for to in self.tracker.config.voters.ids() {
+            if !self.tracker.has_voted(to) {
+                self.request_vote(campaign, to);
             }
-            Campaign::Vote | Campaign::Transfer => {
-                self.become_candidate();
-                (MessageType::MsgVote, MessageType::MsgVoteResp, self.term)
-            }
+        }
+    }
+
+    pub fn request_vote(&mut self, campaign: Campaign, to: MemberId) {
+        use MessageType as T;
+        let (kind, response_kind, term) = match campaign {
+            Campaign::PreVote => (T::MsgPreVote, T::MsgPreVoteResp, self.term + 1),
+            Campaign::Vote | Campaign::Transfer => (T::MsgVote, T::MsgVoteResp, self.term),
         };
+
+        // This node's own vote is a response to itself, so that it counts only once durable.
+        if to == self.id {
+            return self.send(Message { kind: response_kind, to, term, ..Message::default() });
+        }
 
         let index = self.log.last_index();
         let log_term = self.log.last_term();
+        emit!(
+            self.logs,
+            Info,
+            "{:x} [logterm: {log_term}, index: {index}] sent {} request to {to:x} at term {}",
+            self.id,
+            kind.as_str_name(),
+            self.term
+        );
+
         let context = if campaign == Campaign::Transfer { CAMPAIGN_TRANSFER } else { b"" };
-
-        for to in self.tracker.config.voters.ids() {
-            // This node's own vote is a response to itself, so that it counts only once durable.
-            if to == self.id {
-                self.send(Message { kind: response_kind, to, term, ..Message::default() });
-                continue;
-            }
-
-            emit!(
-                self.logs,
-                Info,
-                "{:x} [logterm: {log_term}, index: {index}] sent {} request to {to:x} at term {}",
-                self.id,
-                request_kind.as_str_name(),
-                self.term
-            );
-
-            let context = Bytes::from_static(context);
-            self.send(Message {
-                kind: request_kind,
-                to,
-                term,
-                index,
-                log_term,
-                context,
-                ..Message::default()
-            });
-        }
+        let context = Bytes::from_static(context);
+        self.send(Message { kind, to, term, index, log_term, context, ..Message::default() });
     }
 
     /// Enters the pre-candidate role, leaving the term and vote unchanged.

@@ -22,6 +22,7 @@ impl Raft {
             T::MsgApp | T::MsgHeartbeat | T::MsgSnap => {
                 self.election_elapsed = 0;
                 self.leader = m.from;
+                self.failover = None;
                 match m.kind {
                     T::MsgApp => self.handle_append(m),
                     T::MsgHeartbeat => self.handle_heartbeat(m),

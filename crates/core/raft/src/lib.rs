@@ -11,6 +11,7 @@
 //! | `raw_node`, `config`, `logging` | the public interface: inputs, [`Ready`], settings, logs |
 //! | `state`, `step` | node state and message dispatch |
 //! | `election`, `follower`, `leader`, `replication`, `membership` | the behavior of each role |
+//! | `failover` | an early election after the leader's connections have closed |
 //! | `log`, `unstable`, `storage` | the log and its durable, committed and applied indexes |
 //! | [`tracker`], [`progress`], `inflights` | replication progress and flow control |
 //! | [`quorum`], [`confchange`], `read_only` | quorums, configuration changes, ReadIndex |
@@ -38,6 +39,7 @@
 //! * Even a sole voter delays reads until its first commit of the term, and a removed leader never
 //!   counts as the sole voter.
 //! * A voter counts toward the quorum for its own reads, which saves a round trip.
+//! * Followers that are [disconnected](RawNode::report_disconnected) from the leader campaign early.
 //! * Peer messages that make etcd-io/raft panic are rejected: a commit index beyond the log, a
 //!   malformed conf change, or a read without a context.
 //!
@@ -47,6 +49,7 @@
 pub mod confchange;
 mod config;
 mod election;
+mod failover;
 mod follower;
 mod inflights;
 mod leader;

@@ -200,6 +200,15 @@ impl RawNode {
         let _infallible = self.raft.step(message);
     }
 
+    /// Reports that all connections to and from peer `id` have closed, and that a new one has failed.
+    ///
+    /// If the peer is this voter's leader, the node starts a pre-vote without waiting for its
+    /// election timeout. It can win only if a quorum has lost the leader. Has no effect unless
+    /// `pre_vote` and `check_quorum` are set.
+    pub fn report_disconnected(&mut self, id: MemberId) {
+        self.raft.handle_disconnected(id);
+    }
+
     /// Reports whether the raft snapshot sent to peer `id` was delivered.
     pub fn report_snapshot(&mut self, id: MemberId, arrived: bool) {
         let kind = MessageType::MsgSnapStatus;

@@ -5,6 +5,7 @@
 //! [`crate::replication`] and [`crate::follower`].
 
 use crate::config::{Config, LOCAL_APPEND_THREAD, ReadState, Role, SoftState, StartError};
+use crate::failover::Failover;
 use crate::log::{Log, payload_size};
 use crate::logging::{LogBuffer, emit};
 use crate::progress::Progress;
@@ -41,6 +42,7 @@ pub(crate) struct Raft {
     /// The randomized election timeout, in ticks.
     pub election_timeout: usize,
     rng_state: u64,
+    pub failover: Option<Failover>,
 
     /// Target of the leadership transfer in progress, or 0 if there is none.
     pub transferee: MemberId,
@@ -98,6 +100,7 @@ impl Raft {
             heartbeat_elapsed: 0,
             election_timeout: 0,
             rng_state: config.seed,
+            failover: None,
             transferee: MemberId::NONE,
             pending_conf_index: LogIndex(0),
             uncommitted_bytes: 0,
@@ -199,6 +202,7 @@ impl Raft {
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.randomize_election_timeout();
+        self.failover = None;
         self.transferee = MemberId::NONE;
         self.tracker.reset_votes();
 
@@ -244,9 +248,12 @@ impl Raft {
         match self.role {
             Role::Leader => self.tick_leader(),
             Role::Follower | Role::PreCandidate | Role::Candidate => {
+                self.tick_failover();
+
                 self.election_elapsed += 1;
                 if self.promotable() && self.election_elapsed >= self.election_timeout {
                     self.election_elapsed = 0;
+                    self.failover = None;
                     if self.may_campaign {
                         self.hup();
                     } else {

@@ -98,7 +98,13 @@ impl Raft {
                 }
                 self.applied_to(last);
             }
-            T::MsgVote | T::MsgPreVote => self.handle_vote_request(&m),
+            T::MsgVote => self.handle_vote_request(&m),
+            T::MsgPreVote => {
+                let is_admitted = self.admit_pre_vote(&m);
+                if is_admitted {
+                    self.handle_vote_request(&m);
+                }
+            }
             _ => return self.step_role(m),
         }
 

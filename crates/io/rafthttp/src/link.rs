@@ -21,11 +21,27 @@ pub(crate) struct Link {
     pub meter: Arc<Meter>,
     /// When the peer became active, or `None` while it is inactive.
     active_since: Mutex<Option<Instant>>,
+    streams: Mutex<Streams>,
     /// Whether the last message was dropped because its queue was full. Used to log once per series
     /// of drops.
     dropping: AtomicBool,
     /// Whether a cluster ID or version mismatch has already been logged.
     mismatched: AtomicBool,
+}
+
+/// The streams in both directions.
+#[derive(Default)]
+struct Streams {
+    open: usize,
+    /// Whether a stream has opened since the last failed dial. Closed streams alone do not show that
+    /// the peer is gone, because a proxy or a firewall can reset all connections of a healthy one.
+    may_reopen: bool,
+}
+
+impl Streams {
+    fn is_disconnected(&self) -> bool {
+        self.open == 0 && !self.may_reopen
+    }
 }
 
 impl Link {
@@ -38,6 +54,7 @@ impl Link {
             picker,
             meter,
             active_since: Mutex::default(),
+            streams: Mutex::default(),
             dropping: AtomicBool::default(),
             mismatched: AtomicBool::default(),
         })
@@ -69,6 +86,34 @@ impl Link {
             tracing::warn!(peer_id = %hex(self.id), error, "peer became inactive (message send to peer failed)");
         } else {
             tracing::debug!(peer_id = %hex(self.id), error, "peer deactivated again");
+        }
+    }
+
+    pub fn on_stream_opened(&self) {
+        self.activate();
+        self.update_streams(|streams| {
+            streams.open += 1;
+            streams.may_reopen = true;
+        });
+    }
+
+    pub fn on_stream_closed(&self) {
+        self.update_streams(|streams| streams.open -= 1);
+    }
+
+    pub fn on_dial_failed(&self) {
+        self.update_streams(|streams| streams.may_reopen = false);
+    }
+
+    /// Applies `change`, and tells the local member if that disconnects the peer.
+    fn update_streams(&self, change: impl FnOnce(&mut Streams)) {
+        let mut streams = self.streams.lock();
+        let was_disconnected = streams.is_disconnected();
+        change(&mut streams);
+
+        // Keep the lock, so that the report precedes the messages of a later stream.
+        if streams.is_disconnected() && !was_disconnected {
+            self.shared.local.report_disconnected(self.id);
         }
     }
 

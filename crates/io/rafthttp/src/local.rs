@@ -86,6 +86,10 @@ pub trait LocalMember: Send + Sync + 'static {
     /// Reports that a message to member `id` could not be delivered.
     fn report_unreachable(&self, id: MemberId);
 
+    /// Reports that all streams to and from member `id` have closed, and that a dial has failed, as
+    /// happens when its process exits. It is not repeated until another stream has been open.
+    fn report_disconnected(&self, _id: MemberId) {}
+
     /// Reports whether a raft snapshot was delivered to member `id`.
     fn report_snapshot(&self, id: MemberId, arrived: bool);
 

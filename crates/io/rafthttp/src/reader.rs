@@ -48,7 +48,10 @@ pub(crate) async fn run(link: Arc<Link>, kind: Kind) {
         match dial(&link, kind).await {
             Ok(body) => serve(&link, kind, body).await,
             Err(DialError::Unsupported) => {}
-            Err(DialError::Failed(err)) => link.deactivate("dial", kind.name(), err),
+            Err(DialError::Failed(err)) => {
+                link.deactivate("dial", kind.name(), err);
+                link.on_dial_failed();
+            }
         }
 
         tokio::time::sleep_until(begin + DIAL_INTERVAL).await;
@@ -56,7 +59,7 @@ pub(crate) async fn run(link: Arc<Link>, kind: Kind) {
 }
 
 async fn serve(link: &Link, kind: Kind, body: Incoming) {
-    link.activate();
+    link.on_stream_opened();
 
     let remote_peer_id = hex(link.id);
     let stream_reader_type = kind.name();
@@ -69,6 +72,8 @@ async fn serve(link: &Link, kind: Kind, body: Incoming) {
     );
 
     let result = read(link, kind, body).await;
+    link.on_stream_closed();
+
     let error = result.as_ref().err().map_or("EOF", String::as_str);
     tracing::warn!(
         stream_reader_type,

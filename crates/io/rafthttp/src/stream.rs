@@ -184,7 +184,7 @@ impl Outgoing {
         let mut heartbeat = tokio::time::interval_at(first_tick, HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-        link.activate();
+        link.on_stream_opened();
         let remote_peer_id = hex(link.id);
         let stream_writer_type = kind.name();
         let local_member_id = link.shared.local_id();
@@ -235,6 +235,7 @@ impl Drop for Outgoing {
     fn drop(&mut self) {
         // A stream that was closed or replaced on purpose is no longer attached.
         let is_lost = self.writer.detach(self.generation);
+        self.link.on_stream_closed();
 
         self.queue.close();
         let has_unsent_messages = self.queue.try_recv().is_ok();

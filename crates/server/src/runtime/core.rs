@@ -269,6 +269,7 @@ impl Core {
                 let _ = ack.send(Ok(()));
             }
             PeerEvent::Unreachable(peer) => self.member.handle(now, Input::Unreachable(peer))?,
+            PeerEvent::Disconnected(peer) => self.member.handle(now, Input::Disconnected(peer))?,
             PeerEvent::Snapshot { to, arrived } => {
                 self.member.handle(now, Input::SnapshotStatus { to, arrived })?
             }

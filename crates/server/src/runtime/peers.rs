@@ -55,6 +55,7 @@ pub enum PeerEvent {
         ack: Ack,
     },
     Unreachable(MemberId),
+    Disconnected(MemberId),
     Snapshot {
         to: MemberId,
         arrived: bool,
@@ -74,7 +75,7 @@ pub struct PeerHandler {
 
     /// Queue to the thread that decodes and validates the entries of large raft messages. Messages
     /// in it are included in `waiting`.
-    to_validate: Sender<(Message, Option<Ack>)>,
+    to_validate: Sender<Box<dyn FnOnce(&PeerHandler) + Send>>,
     /// Number of raft messages that the validation thread has not yet passed to the core thread.
     /// While it is nonzero, small appends and proposals take that route too, to stay in order.
     validating: Arc<AtomicUsize>,
@@ -135,8 +136,8 @@ pub fn channel(
     let (disconnected, _) = unbounded();
     let validator = PeerHandler { to_validate: disconnected, ..handler.clone() };
     super::threads::spawn("peer-validate", move || {
-        for (message, ack) in unvalidated {
-            validator.validate_and_send(message, ack);
+        for job in unvalidated {
+            job(&validator);
             validator.validating.fetch_sub(1, Ordering::SeqCst);
         }
     })?;
@@ -279,8 +280,16 @@ impl PeerHandler {
             return false;
         }
 
+        self.run_in_order(move |handler| {
+            handler.validate_and_send(message, ack);
+        });
+        true
+    }
+
+    /// Runs `job` on the validation thread, after the messages that are queued there.
+    fn run_in_order(&self, job: impl FnOnce(&PeerHandler) + Send + 'static) {
         self.validating.fetch_add(1, Ordering::SeqCst);
-        self.to_validate.send((message, ack)).is_ok()
+        let _ = self.to_validate.send(Box::new(job));
     }
 
     fn validate_and_send(&self, message: Message, ack: Option<Ack>) -> bool {
@@ -417,6 +426,13 @@ impl LocalMember for PeerHandler {
 
     fn report_unreachable(&self, id: MemberId) {
         self.inputs.send(PeerEvent::Unreachable(id));
+    }
+
+    fn report_disconnected(&self, id: MemberId) {
+        // An append that arrived after this report would make the dead leader seem alive.
+        self.run_in_order(move |handler| {
+            handler.inputs.send(PeerEvent::Disconnected(id));
+        });
     }
 
     fn report_snapshot(&self, id: MemberId, arrived: bool) {

@@ -32,6 +32,13 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("readIgnoresOutgoingVoters", "half of a joint configuration confirms a read"),
     ("oldReadIndexAccepted", "a follower accepts a read index from an earlier term"),
     ("forgottenTermIgnored", "a member that has lost its vote confirms the deposed leader"),
+    ("failoverForced", "a disconnected follower forces an election, as a transfer does"),
+    ("failoverWithoutPreVote", "a disconnected follower campaigns although pre-votes are off"),
+    ("failoverOnAnyDisconnect", "followers forget the leader when they lose another follower"),
+    (
+        "failoverUnordered",
+        "disconnected followers grant each other's pre-votes, and split the vote",
+    ),
     ("applyBeforeDurable", "entries are applied before they are durable in the local WAL"),
     ("logSyncSkipped", "the WAL is not synced"),
     (

@@ -20,6 +20,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
        sim --memory --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --tenants --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --hangs --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
+       sim --failovers --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --repro 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
        sim --scenarios [--seeds FROM..TO] [--only NAME] [--verbose]
        sim --mutants [--seeds FROM..TO] [--only NAME] [--shrink S]      (requires the cargo \
@@ -39,6 +40,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
   --memory           simulate clients that compete for memory
   --tenants          simulate a hostile tenant and an innocent one, with all features enabled
   --hangs            simulate disks and links that hang or are slow, and check readiness
+  --failovers        simulate closed connections, and check which elections they cause
   --users            run only the seeds whose clusters have users and roles
   --mutants          enable each deliberate bug in turn; fail if no seed detects it
   --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a \
@@ -181,7 +183,7 @@ fn run_seeds(args: &Args) -> u64 {
 /// A simulation's flag, the mutants that it detects, and the function that runs one seed.
 type Simulation = (&'static str, &'static [&'static str], RunEpisodes);
 
-const SIMULATIONS: [Simulation; 9] = [
+const SIMULATIONS: [Simulation; 10] = [
     ("--disasters", sim::disaster::MUTANTS, sim::disaster::run),
     ("--procedures", sim::disaster::PROCEDURE_MUTANTS, sim::disaster::run_procedure),
     ("--rules", sim::rules::MUTANTS, sim::rules::run),
@@ -190,6 +192,7 @@ const SIMULATIONS: [Simulation; 9] = [
     ("--locks", sim::locks::MUTANTS, sim::locks::run),
     ("--memory", sim::memory::MUTANTS, sim::memory::run),
     ("--tenants", sim::cluster::tenants::MUTANTS, sim::cluster::tenants::run),
+    ("--failovers", sim::cluster::failovers::MUTANTS, sim::cluster::failovers::run),
     ("--hangs", sim::cluster::hangs::MUTANTS, sim::cluster::hangs::run),
 ];
 

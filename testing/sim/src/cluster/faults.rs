@@ -3,7 +3,7 @@
 use super::checks::{durability, index};
 use super::node::{Effects, Input, Node, Process};
 use super::plan::Fault;
-use super::world::{Event, World};
+use super::world::{Event, Packet, World};
 use crate::files;
 use api::MemberId;
 use disk::Crash;
@@ -294,6 +294,8 @@ impl World {
         let duration_us = self.fault_duration_us();
         // A one-way partition blocks either all inbound or all outbound messages of the member.
         let block_inbound = self.rng.one_in(2);
+        // A firewall that rejects packets makes a running member look dead.
+        let is_rejecting = self.rng.one_in(2);
 
         // Member `id` is always inside the partition. In a split, other members may join it.
         let mut inside = Vec::with_capacity(ids.len());
@@ -308,12 +310,21 @@ impl World {
                 let is_direction_blocked =
                     fault != Fault::OneWay || *is_from_inside != block_inbound;
                 if crosses_partition && is_direction_blocked {
+                    if is_rejecting {
+                        self.report_disconnected(*from, *to);
+                    }
                     self.net.cut(*from, *to, now_us, now_us + duration_us);
                 }
             }
         }
 
         self.queue.schedule(duration_us, Event::RestoreLinks);
+    }
+
+    /// Tells member `to` that its connections with member `from` have closed.
+    pub(super) fn report_disconnected(&mut self, from: u64, to: u64) {
+        let input = Input::Disconnected(MemberId(from));
+        self.send_once(from, to, Packet::Local(self.nodes[&to].incarnation, input));
     }
 
     fn break_streams(&mut self, id: u64, ids: &[u64]) {
@@ -372,6 +383,13 @@ impl World {
         node.disk.crash_now();
         self.calls.retain(|_, pending| pending.node != id);
         self.log_event(|| format!("{id:x}: crashes, {crash:?}"));
+
+        // The kernel closes the connections of a killed process, unless it dies too.
+        if crash == Crash::Keep {
+            for peer in Vec::from_iter(self.nodes.keys().copied()) {
+                self.report_disconnected(id, peer);
+            }
+        }
 
         let downtime = self.fault_duration_us();
         self.queue.schedule(downtime, Event::Restart(id, crash));

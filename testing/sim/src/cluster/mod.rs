@@ -16,6 +16,7 @@
 //! | `priorities` | the rules of leader priority, and a preferred member that keeps failing |
 //! | `tenants` | a hostile tenant and an innocent one, with all features enabled |
 //! | `hangs` | disks and links that hang or are slow, and the checks of readiness |
+//! | `failovers` | closed connections, and the elections that they must and must not cause |
 //! | `history` | the committed log and the model state after each entry |
 //! | `shadow_wal` | the expected contents of each member's WAL |
 //! | `checks` | safety invariants |
@@ -31,6 +32,7 @@ mod backups;
 mod checks;
 mod clients;
 mod db_snapshots;
+pub mod failovers;
 mod faults;
 pub mod hangs;
 mod history;

@@ -186,6 +186,8 @@ pub struct Health {
     followers: BTreeMap<MemberId, Follower>,
     /// The end of the leader's log, as of the last heartbeat. Go etcd's heartbeats have 0.
     leader_last: LogIndex,
+    /// The term of the last heartbeat that had the end of the leader's log.
+    announced_term: Term,
     /// The leader's findings. They outlast the leader, because they explain its absence.
     findings: Stalls,
 
@@ -212,6 +214,11 @@ impl Health {
         // A slow entry is about as slow on the other members.
         self.own == Some(Stall::Backend)
             || self.apply.waited_ms >= 2 * request_timeout_ms(cx.config)
+    }
+
+    /// Returns whether a heartbeat has shown that the leader of this term is not Go etcd.
+    pub fn has_oxetcd_leader(&self, cx: Context) -> bool {
+        self.announced_term == cx.raft.basic_status().hard_state.term
     }
 
     /// Returns whether this member has stepped down in the last `window_ms`.
@@ -266,6 +273,9 @@ impl Health {
                 self.enter_term(message.term);
                 self.leader_last = message.index;
                 self.findings = decode(&message.entries);
+                if message.index > LogIndex(0) {
+                    self.announced_term = message.term;
+                }
             }
             MessageType::MsgHeartbeatResp if message.term == self.term => {
                 if let Some(follower) = self.followers.get_mut(&message.from) {

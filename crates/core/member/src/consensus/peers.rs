@@ -220,6 +220,15 @@ impl<T> Member<T> {
         self.forget_silent_leader();
     }
 
+    /// Starts an early election if `peer` is the leader.
+    pub(crate) fn on_disconnected(&mut self, peer: MemberId) {
+        // A Go etcd leader that is only cut off renews leases until its timer deposes it. An early
+        // successor could let those leases expire before their TTL has passed.
+        if self.health.has_oxetcd_leader(context!(self)) {
+            self.raft.report_disconnected(peer);
+        }
+    }
+
     /// Makes a replica stop reporting a leader that it no longer hears from.
     pub(crate) fn forget_silent_leader(&mut self) {
         if let Some(replica) = &self.replica

@@ -79,8 +79,9 @@ impl<T> Member<T> {
         self.propose_revocations();
         self.submit_held();
 
+        let term = self.raft.basic_status().hard_state.term;
         if self.raft.leader() != MemberId::NONE
-            && let Some(context) = self.reads.next_request(self.now_ms, &mut self.ids)
+            && let Some(context) = self.reads.next_request(self.now_ms, term, &mut self.ids)
         {
             self.raft.read_index(Bytes::copy_from_slice(&context.to_be_bytes()));
         }

@@ -6,7 +6,7 @@
 
 use crate::text::duration_text;
 use crate::{IdGenerator, Principal, Request};
-use api::LogIndex;
+use api::{LogIndex, Term};
 use std::collections::VecDeque;
 
 /// Time after which a ReadIndex request without a response is retried (etcd `readIndexRetryTime`).
@@ -24,6 +24,7 @@ pub struct PendingRead<T> {
 struct ReadBatch<T> {
     context: u64,
     sent_ms: u64,
+    term: Term,
     reads: Vec<PendingRead<T>>,
 }
 
@@ -64,8 +65,9 @@ impl<T> ReadIndexQueue<T> {
     }
 
     /// Returns the context of the ReadIndex request to send now, if one is needed. Requests are
-    /// retried after a timeout, because they can be lost in the network or in a leader change.
-    pub fn next_request(&mut self, now_ms: u64, ids: &mut IdGenerator) -> Option<u64> {
+    /// retried after a timeout, because the network can lose them, and at once in a new `term`.
+    pub fn next_request(&mut self, now_ms: u64, term: Term, ids: &mut IdGenerator) -> Option<u64> {
+        let has_new_leader = self.inflight.back().is_some_and(|last| last.term < term);
         let overdue =
             self.inflight.back().filter(|last| last.sent_ms + READ_INDEX_RETRY_MS <= now_ms);
         if let Some(last) = overdue {
@@ -75,13 +77,13 @@ impl<T> ReadIndexQueue<T> {
                 retry_timeout = duration_text(READ_INDEX_RETRY_MS),
                 "waiting for ReadIndex response took too long, retrying"
             );
-        } else if self.waiting.is_empty() {
+        } else if self.waiting.is_empty() && !has_new_leader {
             return None;
         }
 
         let context = ids.next_id();
         let reads = std::mem::take(&mut self.waiting);
-        self.inflight.push_back(ReadBatch { context, sent_ms: now_ms, reads });
+        self.inflight.push_back(ReadBatch { context, sent_ms: now_ms, term, reads });
         Some(context)
     }
 

@@ -102,7 +102,7 @@ pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
     Ok(report)
 }
 
-fn catch_panic<R>(run: impl FnOnce() -> Result<R, String>) -> Result<R, String> {
+pub(super) fn catch_panic<R>(run: impl FnOnce() -> Result<R, String>) -> Result<R, String> {
     let result = std::panic::catch_unwind(AssertUnwindSafe(run));
     result.unwrap_or_else(|panic| Err(crate::describe_panic(&*panic)))
 }

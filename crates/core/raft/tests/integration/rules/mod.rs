@@ -2,6 +2,7 @@
 //! on a faulty network.
 
 mod election;
+mod failover;
 mod harness;
 mod invalid_messages;
 mod membership;

@@ -1,0 +1,120 @@
+//! An early election after the leader's connections have closed
+//! (`docs/decisions/0031-fast-failover.md`).
+//!
+//! A disconnected follower forgets the leader and starts an ordinary pre-vote. Voters that still
+//! hear the leader ignore that, so a wrong report costs nothing unless a quorum has one.
+//!
+//! All followers notice at about the same time, so they would split the vote. They therefore agree
+//! on an order, and each grants its pre-vote only to the best candidate that it has seen, which may
+//! be itself. That candidate may be unable to win, so the rule ends after half an election timeout.
+//! The election timer runs meanwhile, and starts the usual election at the usual time.
+
+use crate::config::Role;
+use crate::election::Campaign;
+use crate::logging::emit;
+use crate::state::Raft;
+use api::raft::Message;
+use api::{LogPosition, MemberId};
+
+/// A candidate's place in the order. The greater log is better, and the greater ID breaks a tie.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    last: LogPosition,
+    id: MemberId,
+}
+
+/// The state of an early election. A message from the leader or a new term ends it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Failover {
+    ticks_left: usize,
+    /// The best candidate so far.
+    best: Option<Rank>,
+}
+
+impl Raft {
+    /// See [`crate::RawNode::report_disconnected`].
+    pub fn handle_disconnected(&mut self, peer: MemberId) {
+        let is_leader = peer == self.leader || failpoint::mutant!("failoverOnAnyDisconnect");
+        let is_voter = self.tracker.config.voters.contains(self.id);
+        if self.role != Role::Follower || !is_leader || !is_voter {
+            return;
+        }
+
+        // Without both settings, a single follower could depose a leader that the others hear.
+        let is_leader_protected = self.config.pre_vote && self.config.check_quorum;
+        if !is_leader_protected && !failpoint::mutant!("failoverWithoutPreVote") {
+            return;
+        }
+
+        emit!(self.logs, Info, "{:x} lost all connections to leader {peer:x}", self.id);
+        self.forget_leader();
+        if self.leader != MemberId::NONE {
+            return;
+        }
+
+        self.failover = Some(Failover { ticks_left: self.config.election_tick / 2, best: None });
+        self.campaign_early();
+    }
+
+    /// Repeats the pre-vote, or ends the early election when its time is up.
+    pub fn tick_failover(&mut self) {
+        let Some(failover) = &mut self.failover else { return };
+        if failover.ticks_left == 0 {
+            self.failover = None;
+            return;
+        }
+
+        failover.ticks_left -= 1;
+        self.campaign_early();
+    }
+
+    /// Starts or repeats this node's pre-vote, unless it has seen a better candidate.
+    fn campaign_early(&mut self) {
+        if self.role == Role::PreCandidate {
+            return self.request_votes(Campaign::PreVote);
+        }
+
+        let last = LogPosition { term: self.log.last_term(), index: self.log.last_index() };
+        let own = Some(Rank { last, id: self.id });
+        let is_best = self.failover.is_some_and(|failover| own > failover.best);
+        if !is_best || !self.may_campaign || !self.promotable() {
+            return;
+        }
+
+        if failpoint::mutant!("failoverForced") {
+            return self.maybe_campaign(Campaign::Transfer);
+        }
+        self.hup();
+
+        // An unapplied conf change prevents the campaign.
+        if self.role == Role::PreCandidate
+            && let Some(failover) = &mut self.failover
+        {
+            failover.best = own;
+        }
+    }
+
+    /// Compares the sender of a `MsgPreVote` with the other candidates of an early election.
+    /// Returns whether the request may be handled.
+    pub fn admit_pre_vote(&mut self, request: &Message) -> bool {
+        let Some(failover) = &mut self.failover else { return true };
+        if request.term <= self.term || failpoint::mutant!("failoverUnordered") {
+            return true;
+        }
+
+        let last = LogPosition { term: request.log_term, index: request.index };
+        let sender = Some(Rank { last, id: request.from });
+        if sender < failover.best {
+            // The sender has ignored this node's request if it still followed the leader then.
+            if self.role == Role::PreCandidate && !self.tracker.has_voted(request.from) {
+                self.request_vote(Campaign::PreVote, request.from);
+            }
+            return false;
+        }
+
+        // Withdraw without `become_follower`, which would restart the election timer.
+        failover.best = sender;
+        self.role = Role::Follower;
+        true
+    }
+}

@@ -1,0 +1,64 @@
+//! Tests the early election after the leader's connections have closed.
+
+use super::harness::*;
+use api::raft::{Message, MessageType};
+use api::{LogIndex, MemberId, Term};
+use raft::{RawNode, Role};
+
+const LEADER: u64 = 5;
+
+/// Returns node 1, which has two entries and has just lost its leader.
+fn disconnected() -> RawNode {
+    let mut raw = voters(&[1, 2, 3, 4, LEADER]).etcd_defaults().terms(&[1, 1]).build();
+    step(&mut raw, from(LEADER, MessageType::MsgHeartbeat, 1));
+
+    raw.report_disconnected(MemberId(LEADER));
+    assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgPreVote).len(), 4);
+    raw
+}
+
+/// Steps a pre-vote request of `candidate`, whose log ends at `index`. Returns what is sent back.
+fn ask(raw: &mut RawNode, candidate: u64, index: u64) -> Vec<MessageType> {
+    let request = from(candidate, MessageType::MsgPreVote, 2);
+    let sent = step(raw, Message { index: LogIndex(index), log_term: Term(1), ..request });
+    sent.iter().map(|message| message.kind).collect()
+}
+
+#[test]
+fn only_the_best_candidate_gets_a_pre_vote() {
+    let mut raw = disconnected();
+
+    assert_eq!(ask(&mut raw, 4, 1), [MessageType::MsgPreVote], "a shorter log is asked again");
+    assert_eq!(ask(&mut raw, 3, 2), [MessageType::MsgPreVoteResp]);
+    assert_eq!(ask(&mut raw, 2, 2), []);
+
+    raw.tick();
+    assert_eq!(process_ready(&mut raw), [], "the node has withdrawn");
+}
+
+#[test]
+fn candidate_that_cannot_win_does_not_delay_the_usual_election() {
+    let mut raw = disconnected();
+    raw.set_election_timeout(ELECTION_TICK);
+    raw.tick();
+    ask(&mut raw, 4, 2);
+
+    ticks(&mut raw, ELECTION_TICK - 2);
+    process_ready(&mut raw);
+    assert_eq!(ask(&mut raw, 2, 2), [MessageType::MsgPreVoteResp]);
+
+    raw.tick();
+    assert_eq!(raw.basic_status().role, Role::PreCandidate);
+}
+
+#[test]
+fn pre_vote_is_repeated_until_the_leader_is_heard_again() {
+    let mut raw = disconnected();
+    raw.tick();
+    assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgPreVote).len(), 4);
+
+    step(&mut raw, from(LEADER, MessageType::MsgHeartbeat, 1));
+    raw.tick();
+    assert_eq!(ask(&mut raw, 4, 2), []);
+    assert_eq!((raw.leader(), term(&raw)), (MemberId(LEADER), 1));
+}
