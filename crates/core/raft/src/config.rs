@@ -76,6 +76,9 @@ pub struct Config {
     /// Whether a leader replicates proposals only when the next `Ready` is taken, so that they
     /// share one message per follower. etcd-io/raft sends one for each proposal.
     pub batch_appends: bool,
+    /// Whether a follower leaves an append unanswered if it only raises the commit index. The
+    /// response would repeat an acknowledgment, and cost both nodes a wakeup for each write.
+    pub skip_repeated_acks: bool,
     /// Whether to append a conf change without checking it, even if an earlier one is not yet
     /// applied.
     pub disable_conf_change_validation: bool,
@@ -105,6 +108,7 @@ impl Default for Config {
             step_down_on_removal: false,
             fence_proposals: false,
             batch_appends: false,
+            skip_repeated_acks: false,
             disable_conf_change_validation: false,
             log_level: None,
         }

@@ -114,6 +114,7 @@ impl Raft {
     }
 
     fn acknowledge(&mut self, to: MemberId, index: LogIndex) {
+        self.acknowledged = index;
         self.send(Message { kind: MessageType::MsgAppResp, to, index, ..Message::default() });
     }
 
@@ -124,12 +125,21 @@ impl Raft {
             return;
         }
 
+        // If the earlier acknowledgment was lost, the leader repeats this append after the next
+        // heartbeat. That copy does not raise the commit index, so it gets a response.
+        let only_commits = m.entries.is_empty()
+            && m.index == self.acknowledged
+            && m.commit.min(m.index) > self.log.committed;
+        let needs_response = !(only_commits && self.config.skip_repeated_acks);
+
         let appended = self.log.maybe_append(m.index, m.log_term, m.entries, &mut self.logs);
         if let Some(last_new) = appended {
             // Commit only up to `last_new`, the last index known to match the leader's log, because
             // later local entries may come from a different leader.
             self.log.commit_to(m.commit.min(last_new));
-            self.acknowledge(m.from, last_new);
+            if needs_response {
+                self.acknowledge(m.from, last_new);
+            }
             return;
         }
 

@@ -34,6 +34,8 @@ pub(crate) struct Raft {
     pub leader: MemberId,
     pub log: Log,
     pub tracker: Tracker,
+    /// The index of the last acknowledgment that this node has queued for its current leader.
+    pub acknowledged: LogIndex,
 
     /// On a follower, ticks since the last message from the leader. On a leader, ticks since the
     /// last quorum check.
@@ -96,6 +98,7 @@ impl Raft {
             leader: MemberId::NONE,
             log,
             tracker,
+            acknowledged: LogIndex(0),
             election_elapsed: 0,
             heartbeat_elapsed: 0,
             election_timeout: 0,
@@ -199,6 +202,7 @@ impl Raft {
         }
 
         self.leader = MemberId::NONE;
+        self.acknowledged = LogIndex(0);
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.randomize_election_timeout();

@@ -19,10 +19,35 @@ pub struct WalHandle {
 
 /// A WAL writer that runs on its own thread.
 pub struct WalThread {
-    /// The WAL task queue. It needs no limit, because raft bounds unstable entries and the member
-    /// rejects proposals beyond that.
-    tasks: Sender<Vec<WalTask>>,
+    tasks: WalQueue,
     thread: JoinHandle<Option<WalWriter>>,
+}
+
+/// The queue to the WAL thread. It needs no limit, because raft bounds unstable entries and the
+/// member rejects proposals beyond that.
+#[derive(Clone)]
+pub struct WalQueue(Sender<Vec<WalTask>>);
+
+impl WalQueue {
+    /// Queues `tasks`, and wakes the thread unless all of them can wait.
+    ///
+    /// # Errors
+    /// The thread has exited.
+    pub fn push(&self, tasks: Vec<WalTask>) -> Result<(), Fatal> {
+        if tasks.is_empty() {
+            return Ok(());
+        }
+
+        let can_wait = tasks.iter().all(|task| matches!(task, WalTask::Commit(_)));
+        if self.0.try_send_without_wake(tasks, 0).is_err() {
+            return Err(Fatal::Internal("the WAL thread exited unexpectedly".into()));
+        }
+
+        if !can_wait {
+            self.0.wake();
+        }
+        Ok(())
+    }
 }
 
 impl WalHandle {
@@ -44,7 +69,7 @@ impl WalHandle {
 
         let work = move || run(*writer, &queue, &inbox, &lifecycle);
         let thread = spawn("wal-writer", || as_wal_writer(work))?;
-        self.thread = Some(WalThread { tasks, thread });
+        self.thread = Some(WalThread { tasks: WalQueue(tasks), thread });
         Ok(())
     }
 
@@ -59,10 +84,7 @@ impl WalHandle {
         }
 
         if let Some(thread) = &self.thread {
-            thread
-                .tasks
-                .send(tasks)
-                .map_err(|_| Fatal::Internal("the WAL thread exited unexpectedly".into()))?;
+            thread.tasks.push(tasks)?;
             return Ok(None);
         }
 

@@ -30,7 +30,7 @@ impl ShadowWal {
     /// Records a task that is about to be passed to the WAL writer. Its data counts as durable only
     /// after [`ShadowWal::sync`].
     pub fn record(&mut self, task: &WalTask) {
-        if let WalTask::Append(message) = task {
+        if let WalTask::Append(message) | WalTask::Commit(message) = task {
             self.append(message);
         }
     }

@@ -138,6 +138,11 @@ impl<T> Member<T> {
 
             for message in ready.messages {
                 match (message.kind, message.to) {
+                    (MessageType::MsgStorageAppend, LOCAL_APPEND_THREAD)
+                        if !ready.must_sync && message.responses.is_empty() =>
+                    {
+                        self.out.wal_tasks.push(WalTask::Commit(message));
+                    }
                     (MessageType::MsgStorageAppend, LOCAL_APPEND_THREAD) => {
                         wal_bytes += wal_writer::max_encoded_size(&message.entries);
                         self.out.wal_tasks.push(WalTask::Append(message));

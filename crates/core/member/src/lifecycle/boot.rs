@@ -1084,6 +1084,7 @@ fn assemble<T>(
         pre_vote: config.pre_vote,
         fence_proposals: !failpoint::mutant!("proposalNotFenced"),
         batch_appends: true,
+        skip_repeated_acks: true,
         log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };

@@ -36,6 +36,9 @@ pub enum WalTask {
     /// Persists a `MsgStorageAppend`: the leader's raft snapshot if any, entries, and the hard
     /// state if its term is not 0. The attached responses are released after the sync.
     Append(Message),
+    /// Like `Append`, for a message that only raises the commit index. It is merely buffered until
+    /// the next sync, so it may wait for the next task.
+    Commit(Message),
     /// Syncs the WAL, including the commit index. Required before writing a `.snap` file at that
     /// index.
     SyncAll,
@@ -144,7 +147,7 @@ impl WalWriter {
     /// state contradict each other or the WAL.
     pub fn execute(&mut self, task: WalTask) -> Result<(), Fatal> {
         match task {
-            WalTask::Append(message) => self.append(message),
+            WalTask::Append(message) | WalTask::Commit(message) => self.append(message),
             WalTask::SyncAll => self.sync_all(),
             WalTask::Snapshot(snapshot) => self.record_snapshot(&snapshot),
             WalTask::Purge { keep_from } => self.purge_and_preallocate(keep_from),

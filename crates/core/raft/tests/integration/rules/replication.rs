@@ -397,3 +397,16 @@ fn appends_respect_max_size_per_msg() {
         .collect();
     assert_eq!(sent, [2, 2, 2, 2, 2], "all entries are sent, two per message");
 }
+
+#[test]
+fn new_commit_index_is_acknowledged_only_if_the_leader_asks_again() {
+    let mut raw = voters(&[1, 2, 3]).with(|c| c.skip_repeated_acks = true).build();
+    let append = from(2, MessageType::MsgApp, 1);
+    assert_eq!(step(&mut raw, Message { entries: vec![entry(1, 1)], ..append.clone() }).len(), 1);
+
+    let notice = Message { index: LogIndex(1), log_term: Term(1), commit: LogIndex(1), ..append };
+    assert_eq!(step(&mut raw, notice.clone()), []);
+    assert_eq!(commit(&raw), 1);
+
+    assert_eq!(of_kind(&step(&mut raw, notice), MessageType::MsgAppResp).len(), 1);
+}
