@@ -85,6 +85,9 @@ pub struct WalOptions {
     /// Preallocated size of a segment, in bytes. The first sync at or beyond this offset starts a
     /// new segment.
     pub segment_bytes: u64,
+    /// Whether the first segment is preallocated in steps while the disk has ample space, so that a
+    /// new cluster does not begin with two full segments. See [`Wal::grow`].
+    pub starts_small: bool,
     /// Size of the append buffer, in bytes. A full buffer is written to the file without waiting
     /// for a sync.
     pub buffer_bytes: usize,
@@ -95,6 +98,11 @@ pub struct WalOptions {
 
 impl Default for WalOptions {
     fn default() -> WalOptions {
-        WalOptions { segment_bytes: 64_000_000, buffer_bytes: 4 << 20, sync_tag: None }
+        WalOptions {
+            segment_bytes: 64_000_000,
+            starts_small: false,
+            buffer_bytes: 4 << 20,
+            sync_tag: None,
+        }
     }
 }

@@ -28,6 +28,13 @@ const ZEROS_AHEAD: u64 = 128 << 10;
 /// speed up their syncs. For larger writes, zeroing would double the data written and speed up only
 /// a few syncs.
 const SMALL_WRITE: u64 = 8 << 10;
+/// A growing segment is preallocated in steps of 1/N of its full size.
+const GROWTH_STEPS: u64 = 32;
+/// Number of those steps with which it starts.
+const INITIAL_STEPS: u64 = 4;
+/// On a disk with space for fewer segments than this, the WAL takes its whole share at once, because
+/// the backend could otherwise leave it none.
+const AMPLE_SEGMENTS: u64 = 8;
 /// Maximum size of a WAL record excluding the entry's payload, in bytes.
 pub const RECORD_OVERHEAD_BYTES: usize = 64;
 
@@ -50,6 +57,8 @@ pub struct Wal {
     segments: Vec<Segment>,
     /// Write offset in the tail segment.
     offset: u64,
+    /// Preallocated size of the tail segment, at most `WalOptions::segment_bytes`.
+    allocated: u64,
     /// Offset up to which `zero_ahead` has filled the last segment with zeros, to speed up later
     /// syncs.
     zeroed_until: u64,
@@ -87,8 +96,12 @@ impl Wal {
         encoder.record(Kind::Snapshot, &WalSnapshot::default().encode());
 
         let name = SegmentName { seq: 0, index: LogIndex(0) };
-        let file =
-            create_directory(disk.as_ref(), dir, name, &encoder.buffer, options.segment_bytes)?;
+        disk.create_dir_all(dir, DIR_MODE).map_err(io_at(dir, "create"))?;
+        let allocated = match options.starts_small && is_ample(options, free_bytes(&disk, dir)) {
+            true => size_with_headroom(options, 0),
+            false => options.segment_bytes,
+        };
+        let file = create_first_segment(disk.as_ref(), dir, name, &encoder.buffer, allocated)?;
         let offset = encoder.buffer.len() as u64;
         encoder.buffer.clear();
 
@@ -103,6 +116,7 @@ impl Wal {
             watermark: None,
             segments: vec![Segment { name, path: name.path(dir), file }],
             offset,
+            allocated,
             zeroed_until: 0,
             header_end: offset,
             encoder,
@@ -312,9 +326,41 @@ impl Wal {
             return None;
         }
 
-        let total = self.options.segment_bytes;
-        let remaining = total.saturating_sub(self.offset);
-        Some((remaining, total))
+        Some((self.allocated.saturating_sub(self.offset), self.allocated))
+    }
+
+    /// Returns the preallocated size of the tail segment, in bytes.
+    pub fn tail_bytes(&self) -> u64 {
+        self.allocated
+    }
+
+    /// Returns whether the tail segment has yet to [grow](Wal::grow) to its full size.
+    pub fn is_growing(&self) -> bool {
+        self.allocated < self.options.segment_bytes
+    }
+
+    /// Extends a first segment that [started small](WalOptions::starts_small), if its records are
+    /// near its end or the `available` disk space is getting short.
+    ///
+    /// Records may pass the end of such a segment, and it is closed at the usual size. The files
+    /// that `--max-wals` retains therefore hold as much history as Go etcd's.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, such as a full disk. The WAL remains usable.
+    pub fn grow(&mut self, available: u64) -> Result<(), WalError> {
+        self.check_not_poisoned()?;
+
+        let full_size = self.options.segment_bytes;
+        let takes_all = !is_ample(self.options, available) && available >= full_size;
+        let size =
+            if takes_all { full_size } else { size_with_headroom(self.options, self.offset) };
+
+        if size > self.allocated {
+            let tail = self.tail();
+            tail.file.allocate(size).map_err(io_at(&tail.path, "allocate"))?;
+            self.allocated = size;
+        }
+        Ok(())
     }
 
     /// Returns the preallocated size of a segment, in bytes.
@@ -325,7 +371,7 @@ impl Wal {
     /// Returns the free space on the WAL's file system in bytes, or `u64::MAX` if it is unknown, so
     /// that writes are still attempted.
     pub fn free_disk_bytes(&self) -> u64 {
-        self.disk.available(&self.dir).unwrap_or(u64::MAX)
+        free_bytes(&self.disk, &self.dir)
     }
 
     /// Returns how many bytes can be appended, even in a single batch, given `available` bytes of
@@ -333,9 +379,10 @@ impl Wal {
     /// entry does not fit.
     pub fn append_capacity(&self, available: u64) -> u64 {
         let segment = self.options.segment_bytes;
-        let remaining = segment.saturating_sub(self.offset);
+        let growth = available.min(segment - self.allocated);
+        let remaining = (self.allocated + growth).saturating_sub(self.offset);
 
-        let further_segments = u64::from(self.next.is_some()) + available / segment;
+        let further_segments = u64::from(self.next.is_some()) + (available - growth) / segment;
         match further_segments {
             0 => remaining,
             segments => remaining.max(segment).max(segments.saturating_mul(segment / 2)),
@@ -550,12 +597,12 @@ impl Wal {
     /// doubles its latency. Zeroing ahead pays that cost once for many blocks, like an incremental
     /// version of PostgreSQL's `wal_init_zero`.
     fn zero_ahead(&mut self) -> Result<(), WalError> {
-        if self.offset <= self.zeroed_until || self.offset >= self.options.segment_bytes {
+        if self.offset <= self.zeroed_until || self.offset >= self.allocated {
             return Ok(());
         }
 
         let step = ZEROS_AHEAD.min(self.options.segment_bytes.div_ceil(4));
-        self.zeroed_until = self.offset.next_multiple_of(step).min(self.options.segment_bytes);
+        self.zeroed_until = self.offset.next_multiple_of(step).min(self.allocated);
 
         let tail = self.tail();
         let result = tail
@@ -611,6 +658,7 @@ impl Wal {
 
         // Continue appending in the new segment.
         self.offset = self.encoder.buffer.len() as u64;
+        self.allocated = self.options.segment_bytes;
         self.header_end = self.offset;
         self.zeroed_until = 0;
         self.encoder.buffer.clear();
@@ -730,7 +778,14 @@ impl Recovery {
 
         remove_temp_segments(disk.as_ref(), &dir)?;
         let tail = segments.last().expect("list_from returns at least one segment");
-        repair_tail(disk.as_ref(), &dir, tail, end, options.segment_bytes)?;
+
+        // A growing segment keeps its size, because a member must start on a full disk.
+        let mut allocated = options.segment_bytes;
+        if options.starts_small && tail.name.seq == 0 {
+            let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
+            allocated = allocated.min(len.next_multiple_of(8));
+        }
+        repair_tail(disk.as_ref(), &dir, tail, end, allocated)?;
 
         let mut wal = Wal {
             disk,
@@ -743,6 +798,7 @@ impl Recovery {
             watermark: None,
             segments,
             offset: end.offset,
+            allocated,
             zeroed_until: 0,
             // Where the header records of a reopened segment end is not tracked. At worst,
             // `cut_if_needed` closes a segment that holds only its header.
@@ -798,16 +854,33 @@ fn check_dir_unused(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     Ok(())
 }
 
-/// Creates the WAL directory and its first segment, which is renamed into place once complete. Go
-/// etcd renames the directory instead, which does not work for mount points and symlinks.
-fn create_directory(
+fn free_bytes(disk: &SharedDisk, dir: &Path) -> u64 {
+    disk.available(dir).unwrap_or(u64::MAX)
+}
+
+fn is_ample(options: WalOptions, free_bytes: u64) -> bool {
+    free_bytes / AMPLE_SEGMENTS >= options.segment_bytes
+}
+
+/// Returns the size of a growing segment that holds `written` bytes. A third of it stays free, for
+/// the deletes and compactions that must work if the disk suddenly fills up.
+fn size_with_headroom(options: WalOptions, written: u64) -> u64 {
+    // Readers take a file that ends inside a frame header for a torn one.
+    let step = options.segment_bytes.div_ceil(GROWTH_STEPS).next_multiple_of(8);
+
+    let steps = (written + written / 2).div_ceil(step).max(INITIAL_STEPS);
+    options.segment_bytes.min(steps * step)
+}
+
+/// Creates the first segment, which is renamed into place once complete. Go etcd renames the
+/// directory instead, which does not work for mount points and symlinks.
+fn create_first_segment(
     disk: &dyn Disk,
     dir: &Path,
     name: SegmentName,
     header: &[u8],
     segment_bytes: u64,
 ) -> Result<Box<dyn File>, WalError> {
-    disk.create_dir_all(dir, DIR_MODE).map_err(io_at(dir, "create"))?;
     check_dir_unused(disk, dir)?;
     Watermark::remove(disk, dir)?;
 

@@ -10,8 +10,12 @@ use wal::{Loss, Recovery, Salvage, ScrubCursor, ScrubOutcome, Wal, WalOptions, W
 
 const DIR: &str = "/wal";
 const SECTOR: usize = 512;
-const OPTIONS: WalOptions =
-    WalOptions { segment_bytes: 8192, buffer_bytes: 1 << 20, sync_tag: Some(0x1234_5678) };
+const OPTIONS: WalOptions = WalOptions {
+    segment_bytes: 8192,
+    starts_small: false,
+    buffer_bytes: 1 << 20,
+    sync_tag: Some(0x1234_5678),
+};
 
 fn position(term: u64, index: u64) -> LogPosition {
     LogPosition { term: Term(term), index: LogIndex(index) }

@@ -10,7 +10,8 @@ use wal::snap::Snapshotter;
 use wal::{Recovery, Replay, Wal, WalError, WalOptions, WalSnapshot, valid_snapshots};
 
 const DIR: &str = "/m/wal";
-const OPTIONS: WalOptions = WalOptions { segment_bytes: 2048, buffer_bytes: 700, sync_tag: None };
+const OPTIONS: WalOptions =
+    WalOptions { segment_bytes: 2048, starts_small: false, buffer_bytes: 700, sync_tag: None };
 
 fn sim(seed: u64) -> (SimDisk, SharedDisk) {
     let sim = SimDisk::new(SimOptions { seed, capacity: u64::MAX });
@@ -840,4 +841,45 @@ fn append_that_breaks_an_invariant_panics_before_writing() {
         let replay = open(&disk, &start()).unwrap().1;
         assert_eq!((replay.hard_state, replay.entries.len()), (state, 1));
     }
+}
+
+const GROWING: WalOptions = WalOptions { segment_bytes: 64_000, starts_small: true, ..OPTIONS };
+
+#[test]
+fn small_segment_grows_and_is_closed_at_the_full_size() {
+    let (sim, disk) = sim(1);
+    let mut wal = Wal::create(disk.clone(), Path::new(DIR), metadata(), GROWING).unwrap();
+    assert_eq!(wal.tail_bytes(), 8000);
+
+    // The first entry passes the preallocated end.
+    for (index, size, allocated) in [(1, 9000, 14_000), (2, 100, 14_000), (3, 50_000, 64_000)] {
+        wal.append(&HardState::default(), &[entry(1, index, size)]).unwrap();
+        wal.sync().unwrap();
+        wal.grow(u64::MAX).unwrap();
+        assert_eq!(wal.tail_bytes(), allocated);
+    }
+    assert_eq!(wal.segments_from(LogIndex(1)).unwrap(), 1);
+
+    drop(wal);
+    sim.crash_now();
+    sim.reboot(Crash::Lose);
+    let (_, replay) = Wal::open(sim.shared(), Path::new(DIR), &start(), GROWING).unwrap();
+    assert_eq!(replay.entries.len(), 3);
+}
+
+#[test]
+fn small_segment_reopens_on_a_full_disk_and_takes_its_share_of_a_small_one() {
+    let (sim, disk) = sim(1);
+    drop(Wal::create(disk.clone(), Path::new(DIR), metadata(), GROWING).unwrap());
+
+    sim.inject(Fault::Full(0));
+    let (mut wal, _) = Wal::open(disk, Path::new(DIR), &start(), GROWING).unwrap();
+    wal.append(&HardState::default(), &[entry(1, 1, 6000)]).unwrap();
+    wal.sync().unwrap();
+    assert!(wal.grow(0).unwrap_err().is_disk_full());
+    assert!((1000..2000).contains(&wal.append_capacity(0)));
+
+    sim.inject(Fault::Full(200_000));
+    wal.grow(200_000).unwrap();
+    assert!(!wal.is_growing());
 }

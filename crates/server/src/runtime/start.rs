@@ -683,7 +683,7 @@ fn boot_config(
         disk: measured(!config.unsafe_no_fsync, pending_io)?,
         data_dir,
         wal_dir: config.wal_path(),
-        wal: wal::WalOptions { sync_tag, ..wal::WalOptions::default() },
+        wal: wal::WalOptions { sync_tag, starts_small: true, ..wal::WalOptions::default() },
         store: store_options(config, &layout),
         member: member_config(config)?,
         initial,

@@ -340,6 +340,7 @@ impl Node {
             wal_dir: None,
             wal: wal::WalOptions {
                 segment_bytes: plan.segment_bytes,
+                starts_small: true,
                 sync_tag: Some(self.id as u32),
                 ..wal::WalOptions::default()
             },

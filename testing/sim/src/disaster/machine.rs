@@ -17,8 +17,12 @@ pub const MACHINES: usize = 3;
 /// The duration of a raft tick, which is also one step of the simulation.
 pub const TICK_MS: u64 = 100;
 /// The options of every WAL. The segments are small, so that a run has many.
-pub const WAL_OPTIONS: wal::WalOptions =
-    wal::WalOptions { segment_bytes: 32 << 10, buffer_bytes: 4 << 20, sync_tag: None };
+pub const WAL_OPTIONS: wal::WalOptions = wal::WalOptions {
+    segment_bytes: 32 << 10,
+    starts_small: true,
+    buffer_bytes: 4 << 20,
+    sync_tag: None,
+};
 
 /// Identifies a request by its serial number in the world's table of calls.
 pub type Responder = u64;

@@ -378,21 +378,25 @@ impl WalWriter {
         self.appended_since_check = 0;
         let is_low = self.free_disk_bytes < LOW_SPACE_SEGMENTS * self.wal.segment_bytes();
         if self.max_wals > 0 {
-            let is_full = is_low || self.prepare_next().is_err();
+            let is_full = is_low || self.preallocate().is_err();
             if is_full {
                 self.wal.purge(1)?;
             }
         }
 
-        if let Err(e) = self.prepare_next() {
+        if let Err(e) = self.preallocate() {
             tracing::error!(size = self.wal.segment_bytes(), error = %e, "failed to preallocate space when creating a new WAL");
         }
 
         self.try_save_provenance()
     }
 
-    fn prepare_next(&mut self) -> Result<(), WalError> {
-        let prepared = self.wal.prepare_next();
+    /// Extends the first segment while it is small, and afterward prepares the next one.
+    fn preallocate(&mut self) -> Result<(), WalError> {
+        let prepared = match self.wal.is_growing() {
+            true => self.wal.grow(self.free_disk_bytes),
+            false => self.wal.prepare_next(),
+        };
         self.preallocation_failed = prepared.is_err();
         prepared
     }
@@ -406,8 +410,9 @@ impl WalWriter {
 
         let is_nearly_full = left < segment_bytes / CLEANUP_RESERVE_DIVISOR;
         let is_half_full = left < segment_bytes / 2;
-        if is_nearly_full || (is_half_full && !self.preallocation_failed) {
-            let prepared = self.prepare_next();
+        let is_due = is_half_full || self.wal.is_growing();
+        if is_nearly_full || (is_due && !self.preallocation_failed) {
+            let prepared = self.preallocate();
             if prepared.is_ok() {
                 return true;
             }
@@ -428,7 +433,7 @@ impl WalWriter {
         // Ignore the reported free space if preallocation failed, because it can fail even when
         // bytes are free.
         let available = if self.result.has_space { self.free_disk_bytes } else { 0 };
-        let reserve = self.wal.segment_bytes() / INTERNAL_RESERVE_DIVISOR;
+        let reserve = self.wal.tail_bytes() / INTERNAL_RESERVE_DIVISOR;
         self.wal.append_capacity(available).saturating_sub(reserve)
     }
 
