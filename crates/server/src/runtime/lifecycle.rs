@@ -94,9 +94,7 @@ pub(super) struct ThreadGuard(pub Lifecycle);
 impl Drop for ThreadGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let thread = std::thread::current();
-            let name = thread.name().unwrap_or_default();
-            self.0.fail(Fatal::Internal(format!("the {name} thread panicked")));
+            self.0.report_panic();
         }
 
         self.0.update(|state| state.threads -= 1);
@@ -121,6 +119,19 @@ impl Lifecycle {
             self.0.phase.send_replace(Phase::Failed);
         });
         api::Error::Stopped
+    }
+
+    /// Runs `work`. If it panics, the member stops but the calling thread continues.
+    pub(super) fn fail_on_panic(&self, work: impl FnOnce()) {
+        if std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)).is_err() {
+            self.report_panic();
+        }
+    }
+
+    fn report_panic(&self) {
+        let thread = std::thread::current();
+        let name = thread.name().unwrap_or_default();
+        self.fail(Fatal::Internal(format!("the {name} thread panicked")));
     }
 
     pub(super) fn report_exit(&self, exit: Result<ExitReason, Fatal>) {

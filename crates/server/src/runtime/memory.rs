@@ -9,6 +9,7 @@ use super::shared::Shared;
 use crate::config::{Config, MemoryPlan};
 use member::Fatal;
 use rustix::process::{Resource, getrlimit};
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -138,9 +139,15 @@ fn has_cap_ipc_lock() -> bool {
 ///
 /// A large range frees tens of MiB at once. Returning them takes milliseconds of CPU, and the next
 /// range would spend as long faulting them back in. Use this only for long-lived threads, because
-/// arenas are never destroyed. It does nothing unless memory is ample.
+/// arenas are never destroyed. It does nothing unless memory is ample, or if the thread has called it
+/// before.
 pub fn use_background_arena(plan: MemoryPlan) {
-    if !plan.is_ample() {
+    thread_local! {
+        static WAS_CALLED: Cell<bool> = const { Cell::new(false) };
+    }
+
+    let was_called = WAS_CALLED.replace(true);
+    if was_called || !plan.is_ample() {
         return;
     }
 

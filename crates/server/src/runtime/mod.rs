@@ -53,6 +53,7 @@ mod stats;
 mod status;
 mod streams;
 mod summary;
+mod thread_pool;
 mod threads;
 mod trace;
 mod tracker;

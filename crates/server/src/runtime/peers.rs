@@ -8,11 +8,11 @@ use super::incoming;
 use super::readers::{Job, Readers};
 use super::responder::Responder;
 use super::shared::Shared;
+use super::thread_pool::ThreadPool;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{ClusterId, Identity, LeaseId, LogIndex, MemberId, Revision};
 use bytes::Bytes;
-use crossbeam_channel::{Sender, unbounded};
 use grpc::Caller;
 use member::fair::Flow;
 use member::incoming::SnapshotReceiver;
@@ -73,9 +73,9 @@ pub struct PeerHandler {
     /// such as reports of unreachable peers, are rare and not counted.
     waiting: Arc<AtomicUsize>,
 
-    /// Queue to the thread that decodes and validates the entries of large raft messages. Messages
-    /// in it are included in `waiting`.
-    to_validate: Sender<Box<dyn FnOnce(&PeerHandler) + Send>>,
+    /// The thread that decodes and validates the entries of large raft messages. The messages in its
+    /// queue are included in `waiting`.
+    validator: Arc<ThreadPool>,
     /// Number of raft messages that the validation thread has not yet passed to the core thread.
     /// While it is nonzero, small appends and proposals take that route too, to stay in order.
     validating: Arc<AtomicUsize>,
@@ -111,8 +111,7 @@ pub fn channel(
     snap_dir: PathBuf,
     heartbeats: HeartbeatMonitor,
     remotes: &[MemberInfo],
-) -> Result<(PeerHandler, Peers), member::Fatal> {
-    let (to_validate, unvalidated) = unbounded();
+) -> (PeerHandler, Peers) {
     let (sender, inputs) = queue::bypass(inbox.clone(), || inbox::Message::Wake);
     let sender = Arc::new(sender);
     let waiting = Arc::<AtomicUsize>::default();
@@ -120,7 +119,7 @@ pub fn channel(
 
     let handler = PeerHandler {
         inputs: sender,
-        to_validate,
+        validator: Arc::new(ThreadPool::new("peer-validate", 1)),
         validating: Arc::default(),
         waiting: waiting.clone(),
         inbox,
@@ -132,16 +131,6 @@ pub fn channel(
         remotes: remotes.into(),
     };
 
-    // The thread must not hold a sender to its own queue, or it would never exit.
-    let (disconnected, _) = unbounded();
-    let validator = PeerHandler { to_validate: disconnected, ..handler.clone() };
-    super::threads::spawn("peer-validate", move || {
-        for job in unvalidated {
-            job(&validator);
-            validator.validating.fetch_sub(1, Ordering::SeqCst);
-        }
-    })?;
-
     let peers = Peers {
         inputs,
         waiting,
@@ -151,7 +140,7 @@ pub fn channel(
         known: BTreeMap::new(),
         heartbeats,
     };
-    Ok((handler, peers))
+    (handler, peers)
 }
 
 impl Drop for Peers {
@@ -289,7 +278,12 @@ impl PeerHandler {
     /// Runs `job` on the validation thread, after the messages that are queued there.
     fn run_in_order(&self, job: impl FnOnce(&PeerHandler) + Send + 'static) {
         self.validating.fetch_add(1, Ordering::SeqCst);
-        let _ = self.to_validate.send(Box::new(job));
+
+        let handler = self.clone();
+        self.validator.run(move || {
+            job(&handler);
+            handler.validating.fetch_sub(1, Ordering::SeqCst);
+        });
     }
 
     fn validate_and_send(&self, message: Message, ack: Option<Ack>) -> bool {

@@ -14,7 +14,7 @@ use super::responder::Responder;
 use super::shared::Shared;
 use super::slow;
 use super::streams::client_error;
-use super::threads::spawn;
+use super::thread_pool::ThreadPool;
 use api::pb::etcdserverpb as pb;
 use grpc::memory::CallMemory;
 use member::Responder as _;
@@ -23,7 +23,6 @@ use member::fair::{Class, FairQueue, Flow};
 use member::memory::cost;
 use member::{Outcome, Principal, Request, Response, read};
 use parking_lot::Mutex;
-use queue::{Sender, queue};
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -74,7 +73,7 @@ enum Task {
 
 /// A task, and the runtime of the network thread that has queued it, if one has. A read waits
 /// there for memory, and then returns to the pool.
-type Queued = (Task, Option<(Handle, Pool)>);
+type Queued = (Task, Option<Handle>);
 
 /// A read that must wait for `bytes` of memory.
 struct DelayedRead {
@@ -89,24 +88,46 @@ struct DelayedRead {
 type Waiter = (Responder, Principal);
 
 /// The queue of a reader pool, which serves clients in rotation.
-#[derive(Clone)]
 struct Pool {
-    tasks: Arc<Mutex<FairQueue<Queued>>>,
-    /// Carries one message per queued task, to wake a thread.
-    wakeups: Sender<()>,
+    tasks: Mutex<FairQueue<Queued>>,
     limit: usize,
+    threads: ThreadPool,
+    shared: Arc<Shared>,
+    coalescer: Arc<Mutex<RangeCoalescer<Waiter>>>,
 }
 
 impl Pool {
     /// Queues a task regardless of the limit.
-    fn push(&self, flow: Flow, task: Task) {
-        let network = Handle::try_current().ok().map(|runtime| (runtime, self.clone()));
-        self.tasks.lock().push(flow, (task, network));
-        // The threads run for as long as this sender exists.
-        let _ = self.wakeups.send(());
+    fn push(self: &Arc<Self>, flow: Flow, task: Task) {
+        self.tasks.lock().push(flow, (task, Handle::try_current().ok()));
+
+        let pool = self.clone();
+        self.threads.run(move || pool.run_next());
     }
 
-    async fn push_when_reserved(self, read: DelayedRead) {
+    /// Runs the task whose turn it is.
+    fn run_next(self: &Arc<Self>) {
+        let shared = &self.shared;
+        super::memory::use_background_arena(shared.memory.plan);
+
+        let Some((task, network)) = self.tasks.lock().pop() else { return };
+        let delay = |read| {
+            if let Some(runtime) = &network {
+                runtime.spawn(self.clone().push_when_reserved(read));
+            }
+        };
+
+        track_open_read(|| match task {
+            Task::Job(job) => run_job(shared, job, &delay),
+            Task::List(range) => {
+                let (waiters, applied) =
+                    self.coalescer.lock().start(&range, || shared.applied.load_full());
+                serve_read(shared, applied, waiters, &Request::Range(range), &delay)
+            }
+        });
+    }
+
+    async fn push_when_reserved(self: Arc<Self>, read: DelayedRead) {
         let DelayedRead { mut responder, principal, request, memory, bytes } = read;
         let Some(reserved) = responder.unless_abandoned(memory.wait(bytes)).await else { return };
 
@@ -127,36 +148,41 @@ impl Pool {
 /// A handle to the reader thread pools.
 #[derive(Clone)]
 pub struct Readers {
-    lists: Pool,
-    keys: Pool,
-    prefetches: Pool,
+    lists: Arc<Pool>,
+    keys: Arc<Pool>,
+    prefetches: Arc<Pool>,
     /// One permit for each byte of memory that queued prefetches may still use.
     prefetch_bytes: Arc<Semaphore>,
-    history: Pool,
-    hashes: Pool,
-    snapshots: Pool,
+    history: Arc<Pool>,
+    hashes: Arc<Pool>,
+    snapshots: Arc<Pool>,
     coalescer: Arc<Mutex<RangeCoalescer<Waiter>>>,
 }
 
 impl Readers {
-    /// Starts the threads of all pools.
-    ///
-    /// # Errors
-    /// A thread could not be spawned.
-    pub fn start(parallelism: Parallelism, shared: &Arc<Shared>) -> Result<Readers, member::Fatal> {
+    /// Creates the pools. Their threads start on demand.
+    pub fn new(parallelism: Parallelism, shared: &Arc<Shared>) -> Readers {
         let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(2 * QUEUE_MAX)));
-        let pool =
-            |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
-        Ok(Readers {
-            lists: pool("range-reader", parallelism.readers, QUEUE_MAX)?,
-            keys: pool("reader", shared.memory.plan.cpus().min(PREFETCH_THREADS), QUEUE_MAX)?,
-            prefetches: pool("prefetch", PREFETCH_THREADS, QUEUE_MAX)?,
+        let pool = |name, max_threads, limit| {
+            Arc::new(Pool {
+                tasks: Mutex::new(FairQueue::new(1)),
+                limit,
+                threads: ThreadPool::new(name, max_threads),
+                shared: shared.clone(),
+                coalescer: coalescer.clone(),
+            })
+        };
+
+        Readers {
+            lists: pool("range-reader", parallelism.readers, QUEUE_MAX),
+            keys: pool("reader", shared.memory.plan.cpus().min(PREFETCH_THREADS), QUEUE_MAX),
+            prefetches: pool("prefetch", PREFETCH_THREADS, QUEUE_MAX),
             prefetch_bytes: Arc::new(Semaphore::new(PREFETCH_QUEUE_BYTES)),
-            history: pool("watch-sync", parallelism.watch_hubs, QUEUE_MAX)?,
-            hashes: pool("hasher", 1, HASHES_MAX)?,
-            snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX)?,
+            history: pool("watch-sync", parallelism.watch_hubs, QUEUE_MAX),
+            hashes: pool("hasher", 1, HASHES_MAX),
+            snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX),
             coalescer,
-        })
+        }
     }
 
     /// Queues a read.
@@ -195,7 +221,7 @@ impl Readers {
         }
     }
 
-    fn queue(&self, pool: &Pool, flow: Flow, task: Task) {
+    fn queue(&self, pool: &Arc<Pool>, flow: Flow, task: Task) {
         if !pool.is_full(flow) {
             return pool.push(flow, task);
         }
@@ -280,7 +306,7 @@ impl Readers {
 }
 
 async fn run_step<T: Send + 'static>(
-    pool: &Pool,
+    pool: &Arc<Pool>,
     flow: Flow,
     step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
 ) -> Result<T, api::Error> {
@@ -309,48 +335,6 @@ impl Job {
             responder.respond(Err(error));
         }
     }
-}
-
-/// Spawns a pool of reader threads that share one queue, and returns its sender.
-fn pool(
-    name: &str,
-    threads: usize,
-    waiting_max: usize,
-    shared: &Arc<Shared>,
-    coalescer: &Arc<Mutex<RangeCoalescer<Waiter>>>,
-) -> Result<Pool, member::Fatal> {
-    let (wakeups, waiting) = queue(usize::MAX);
-    let tasks = Arc::new(Mutex::new(FairQueue::<Queued>::new(1)));
-
-    for n in 0..threads {
-        let shared = shared.clone();
-        let waiting = waiting.clone();
-        let coalescer = coalescer.clone();
-        let tasks = tasks.clone();
-        spawn(&format!("{name}-{n}"), move || {
-            super::memory::use_background_arena(shared.memory.plan);
-
-            for () in waiting.iter() {
-                let Some((task, network)) = tasks.lock().pop() else { continue };
-
-                let delay = |read| {
-                    if let Some((runtime, pool)) = &network {
-                        runtime.spawn(pool.clone().push_when_reserved(read));
-                    }
-                };
-                track_open_read(|| match task {
-                    Task::Job(job) => run_job(&shared, job, &delay),
-                    Task::List(range) => {
-                        let (waiters, applied) =
-                            coalescer.lock().start(&range, || shared.applied.load_full());
-                        serve_read(&shared, applied, waiters, &Request::Range(range), &delay)
-                    }
-                });
-            }
-        })?;
-    }
-
-    Ok(Pool { tasks, wakeups, limit: waiting_max })
 }
 
 fn track_open_read<T>(read: impl FnOnce() -> T) -> T {

@@ -201,7 +201,7 @@ fn serve(
         StopThreads { shared: shared.clone(), streams: streams.clone(), inbox: inbox.clone() };
 
     // Start the worker threads.
-    let readers = Readers::start(parallelism, &shared)?;
+    let readers = Readers::new(parallelism, &shared);
     let wiring = Wiring {
         config,
         credentials: &credentials,
@@ -221,7 +221,7 @@ fn serve(
     shared.auth.start_key_reloader()?;
 
     // Connect to the peers.
-    let (peer_handler, mut peers) = wiring.peer_channel(&remotes)?;
+    let (peer_handler, mut peers) = wiring.peer_channel(&remotes);
     let transport = wiring.start_transport(peer_listeners, peer_handler, &remotes)?;
     peers.attach(transport.clone(), member.applied());
 
@@ -433,7 +433,7 @@ impl Wiring<'_> {
     }
 
     /// Creates both ends of the queue from the peer transport to the core thread.
-    fn peer_channel(&self, remotes: &[MemberInfo]) -> Result<(PeerHandler, Peers), Fatal> {
+    fn peer_channel(&self, remotes: &[MemberInfo]) -> (PeerHandler, Peers) {
         let identity = PeerIdentity {
             member: self.identity.member_id,
             cluster: self.identity.cluster_id,

@@ -49,8 +49,11 @@ async fn check_events(stream: &mut Stream, last: i64) {
 async fn sixteen_threads_per_stage_deliver_every_event_in_order() {
     let dir = TempDir::for_cluster("many-threads");
     let cluster = start(&dir, 3, 64);
-    for prefix in ["network-", "peer-io", "watch-hub-", "watch-sync-", "reader-"] {
+    for prefix in ["network-", "peer-io", "watch-hub-"] {
         cluster.wait_until(prefix, async || threads(&cluster, prefix) >= 16).await;
+    }
+    for prefix in ["watch-sync-", "password-", "prefetch-"] {
+        assert_eq!(threads(&cluster, prefix), 0, "{prefix} threads must start on demand");
     }
 
     // Open enough streams for all hubs, between writes, so that hubs start while others are busy.

@@ -65,7 +65,7 @@ impl Auth {
     pub fn new(config: &Config, clock: Clock, timeout: Duration) -> Result<Auth, Fatal> {
         let provider =
             Provider::new(&config.auth_token, config.auth_token_ttl).map_err(Fatal::Config)?;
-        Ok(Auth { provider, passwords: PasswordPool::start(config.bcrypt_cost)?, clock, timeout })
+        Ok(Auth { provider, passwords: PasswordPool::new(config.bcrypt_cost), clock, timeout })
     }
 
     /// Starts the thread that reloads the JWT keys, if JWTs are used.

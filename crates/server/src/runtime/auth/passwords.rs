@@ -4,9 +4,7 @@
 //! would also yield the CPU to unrelated processes on the host. Callers wait for a thread in their
 //! own tasks, so a canceled call leaves nothing queued.
 
-use super::super::threads::spawn;
-use crossbeam_channel::{Sender, unbounded};
-use member::Fatal;
+use super::super::thread_pool::ThreadPool;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, oneshot};
 use tracing::warn;
@@ -17,23 +15,19 @@ const COST_DEFAULT: u32 = 10;
 /// Maximum password length in bytes. bcrypt ignores anything beyond it.
 const PASSWORD_MAX: usize = 72;
 
-type Job = Box<dyn FnOnce() + Send>;
-
 /// A thread pool for bcrypt and JWT signing.
 pub struct PasswordPool {
-    jobs: Sender<Job>,
-    /// Limits the number of queued and running jobs, because the `jobs` channel is unbounded. There
+    threads: ThreadPool,
+    /// Limits the number of queued and running jobs, because the pool's queue is unbounded. There
     /// are two permits per thread, so that a thread finds its next job without waiting.
     permits: Arc<Semaphore>,
     cost: u32,
 }
 
 impl PasswordPool {
-    /// Starts one worker thread per CPU. An invalid bcrypt `cost` is replaced by the default.
-    ///
-    /// # Errors
-    /// A thread could not be spawned.
-    pub fn start(cost: u64) -> Result<PasswordPool, Fatal> {
+    /// Creates a pool of up to one thread per CPU. An invalid bcrypt `cost` is replaced by the
+    /// default.
+    pub fn new(cost: u64) -> PasswordPool {
         let cost = match u32::try_from(cost) {
             Ok(valid) if COSTS.contains(&cost) => valid,
             _ => {
@@ -45,18 +39,9 @@ impl PasswordPool {
             }
         };
 
-        let (jobs, queue) = unbounded::<Job>();
-        let threads = gocompat::max_procs();
-        for n in 0..threads {
-            let queue = queue.clone();
-            spawn(&format!("password-{n}"), move || {
-                for job in &queue {
-                    job();
-                }
-            })?;
-        }
-
-        Ok(PasswordPool { jobs, permits: Arc::new(Semaphore::new(2 * threads)), cost })
+        let cpus = gocompat::max_procs();
+        let threads = ThreadPool::new("password", cpus);
+        PasswordPool { threads, permits: Arc::new(Semaphore::new(2 * cpus)), cost }
     }
 
     /// Runs `work` on the pool. Dropping the future cancels it if it has not started.
@@ -78,7 +63,7 @@ impl PasswordPool {
             }
         };
 
-        self.jobs.send(Box::new(job)).map_err(|_| api::Error::Stopped)?;
+        self.threads.run(job);
         done.await.unwrap_or(Err(api::Error::Stopped))
     }
 
@@ -171,14 +156,14 @@ mod tests {
     #[tokio::test]
     async fn jobs_run_at_the_priority_of_their_caller() {
         let priority = || rustix::process::getpriority_process(None).unwrap();
-        let pool = PasswordPool::start(4).unwrap();
+        let pool = PasswordPool::new(4);
         assert_eq!(pool.run(move || Ok(priority())).await, Ok(priority()));
     }
 
     #[tokio::test]
     async fn burst_of_jobs_waits_instead_of_failing() {
-        let pool = PasswordPool::start(4).unwrap();
-        let (release, blocked) = unbounded::<()>();
+        let pool = PasswordPool::new(4);
+        let (release, blocked) = crossbeam_channel::unbounded::<()>();
 
         let mut waiting = Vec::new();
         for _ in 0..2000 {
