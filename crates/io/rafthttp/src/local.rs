@@ -79,6 +79,10 @@ pub trait LocalMember: Send + Sync + 'static {
     /// is full, in which case raft retransmits.
     fn receive(&self, message: Message) -> bool;
 
+    /// Follows the calls of [`LocalMember::receive`] for messages that arrived together, so that the
+    /// member can handle them in one step.
+    fn flush_received(&self) {}
+
     /// Delivers a message received by POST, whose sender waits until raft has accepted it. An error
     /// is logged and, for a raft snapshot, also returned to the sender.
     fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>>;

@@ -72,6 +72,8 @@ async fn serve(link: &Link, kind: Kind, body: Incoming) {
     );
 
     let result = read(link, kind, body).await;
+    // Valid messages may have preceded an invalid one.
+    link.shared.local.flush_received();
     link.on_stream_closed();
 
     let error = result.as_ref().err().map_or("EOF", String::as_str);
@@ -207,6 +209,10 @@ async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String>
             }
         }
         transfer.add(unfinished_bytes);
+
+        if unfinished_bytes == 0 {
+            link.shared.local.flush_received();
+        }
     }
     Ok(())
 }

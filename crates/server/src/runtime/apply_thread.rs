@@ -1,17 +1,18 @@
 //! The apply thread, which applies committed entries while the core thread keeps running raft.
 
 use super::inbox::{Inbox, Message};
-use super::lifecycle::Lifecycle;
+use super::shared::Shared;
 use super::threads::spawn;
 use member::{ApplyJob, Fatal};
 use queue::{Sender, queue};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// Starts the thread and returns its queue. The member runs at most one job at a time.
 ///
 /// # Errors
 /// The thread could not be spawned.
-pub fn start(inbox: Inbox, lifecycle: Lifecycle) -> Result<Sender<Box<ApplyJob>>, Fatal> {
+pub fn start(inbox: Inbox, shared: Arc<Shared>) -> Result<Sender<Box<ApplyJob>>, Fatal> {
     let (sender, jobs) = queue::<Box<ApplyJob>>(1);
 
     spawn("apply", move || {
@@ -19,10 +20,11 @@ pub fn start(inbox: Inbox, lifecycle: Lifecycle) -> Result<Sender<Box<ApplyJob>>
             let started = Instant::now();
             match job.run() {
                 Ok(done) => {
-                    let _ = inbox.send(Message::Applied(Box::new(done), started.elapsed()));
+                    let applied = Message::Applied(Box::new(done), started.elapsed());
+                    shared.idle_core.complete(&inbox, applied);
                 }
                 Err(e) => {
-                    lifecycle.fail(e);
+                    shared.lifecycle.fail(e);
                     return;
                 }
             }

@@ -4,6 +4,7 @@
 
 use super::clock::Clock;
 use super::forward::Forwarder;
+use super::idle_core::Load;
 use super::inbox::{Inbox, Message};
 use super::lifecycle::{Host, Phase};
 use super::peers::{PeerEvent, Peers};
@@ -14,7 +15,7 @@ use super::responder::Responder;
 use super::shared::Shared;
 use super::standby::Standby;
 use super::stats::MetricsRecorder;
-use super::wal_thread::WalHandle;
+use super::wal_thread::{WalHandle, WalQueue};
 use super::watchdog;
 use api::MemberId;
 use member::{Effects, Fatal, Input, IoProgress, Member, Output, Verify, WalSynced, WalTask};
@@ -62,6 +63,18 @@ pub struct Core {
     pub stop_grpc_on_defrag: bool,
     /// The `ETCD_VERIFY` checks to run at shutdown.
     pub verify: Verify,
+    /// Set while other threads may [step the member](super::idle_core).
+    pub idle: Option<Idle>,
+    pub load: Load,
+    /// The member's `tracing` span, which peer threads lack.
+    pub span: tracing::Span,
+}
+
+/// What the sleeping core thread leaves for a thread that steps in its place.
+pub struct Idle {
+    /// When the core thread wakes by itself, on the runtime's clock.
+    until_ms: u64,
+    wal: WalQueue,
 }
 
 impl Core {
@@ -71,13 +84,15 @@ impl Core {
         let lifecycle = &shared.lifecycle;
         let core = Arc::new(Mutex::new(self));
 
+        shared.idle_core.attach(&core);
         shared.status.watchdog.attach();
         if let Err(e) = Core::event_loop(&core, &mut wal) {
             lifecycle.fail(e);
         }
         shared.status.watchdog.detach();
+        shared.idle_core.detach();
 
-        let mut core = Arc::into_inner(core).expect("the standby thread has exited").into_inner();
+        let mut core = Arc::into_inner(core).expect("no other thread has access").into_inner();
         let backup = core.backup.take();
         if lifecycle.phase() == Phase::Failed {
             drop((core, wal));
@@ -97,8 +112,15 @@ impl Core {
         core.start();
 
         while core.is_running() {
-            let first = if core.wal_tasks.is_empty() { core.wait_for_message() } else { None };
-            let now = core.handle_inputs(first)?;
+            if core.wal_tasks.is_empty() {
+                Core::sleep(&mut core, wal);
+            }
+            if core.has_failed() {
+                break;
+            }
+
+            let started = Instant::now();
+            let now = core.handle_inputs()?;
             if core.has_failed() {
                 break;
             }
@@ -114,6 +136,7 @@ impl Core {
                 core.member.handle(now, Input::WalSynced(Box::new(done)))?;
             }
             core.publish_status();
+            core.load.record(started, Instant::now());
         }
         Ok(())
     }
@@ -135,15 +158,77 @@ impl Core {
         self.shared.lifecycle.phase() == Phase::Failed
     }
 
-    /// Runs one iteration of the event loop while the core thread is busy with the WAL.
-    ///
-    /// # Errors
-    /// The disk failed, or the state is corrupt.
-    pub fn step_without_wal(&mut self) -> Result<(), Fatal> {
-        let first = self.wait_for_message();
-        let now = self.handle_inputs(first)?;
+    /// Waits for input or for the member's next timer. Other threads may step the member meanwhile.
+    fn sleep(core: &mut MutexGuard<Core>, wal: &WalHandle) {
+        let until_ms = core.prepare_to_wait();
+        let timeout = core.time_until(until_ms);
+        let inbox = core.inbox.clone();
+
+        core.idle = wal.queue().map(|wal| Idle { until_ms, wal });
+        watchdog::pause(|| MutexGuard::unlocked(core, || inbox.wait_timeout(timeout)));
+        core.idle = None;
+        core.shared.status.set_can_read_locally(false);
+    }
+
+    /// Runs one iteration of the event loop in place of the sleeping core thread. Returns `false`
+    /// if the work is for that thread.
+    pub fn step_if_idle(&mut self) -> bool {
+        let Some(Idle { until_ms, wal }) = &self.idle else { return false };
+
+        // Timers measure the disk and compact, and an unpipelined step applies entries.
+        let may_take_long = self.clock.now_ms() >= *until_ms || !self.member.is_pipelined();
+        if may_take_long || self.load.is_busy() || !self.is_running() {
+            return false;
+        }
+
+        let until_ms = *until_ms;
+        let wal = wal.clone();
+        let _entered = self.span.clone().entered();
+
+        self.shared.status.watchdog.attach();
+        self.step_on_other_thread(Some(&wal));
+        self.shared.status.watchdog.detach();
+
+        let has_work = !self.is_running() || self.prepare_to_wait() < until_ms;
+        if has_work || !self.inbox.is_empty() {
+            self.idle = None;
+            let _ = self.inbox_sender.send(Message::Wake);
+        }
+        true
+    }
+
+    /// Waits for input, and handles it while the core thread is busy with the WAL.
+    pub fn step_without_wal(&mut self) {
+        let until_ms = self.prepare_to_wait();
+        self.inbox.wait_timeout(self.time_until(until_ms));
+
+        self.step_on_other_thread(None);
+    }
+
+    /// Handles the queued inputs and steps once. After an error or a panic, the member is marked as
+    /// failed before the core thread gets it back.
+    fn step_on_other_thread(&mut self, wal: Option<&WalQueue>) {
+        self.shared.status.set_can_read_locally(false);
+
+        let lifecycle = self.shared.lifecycle.clone();
+        lifecycle.fail_on_panic(|| {
+            if let Err(error) = self.step_once(wal) {
+                lifecycle.fail(error);
+            }
+        });
+    }
+
+    fn step_once(&mut self, wal: Option<&WalQueue>) -> Result<(), Fatal> {
+        let started = Instant::now();
+        let now = self.handle_inputs()?;
         self.step(now)?;
+
+        if let Some(wal) = wal {
+            wal.push(std::mem::take(&mut self.wal_tasks))?;
+        }
+
         self.publish_status();
+        self.load.record(started, Instant::now());
         Ok(())
     }
 
@@ -155,7 +240,7 @@ impl Core {
     ) -> Result<Option<WalSynced>, Fatal> {
         let tasks = std::mem::take(&mut core.wal_tasks);
         if core.member.is_pipelined() {
-            wal.spawn_thread(&core.inbox_sender, &core.shared.lifecycle)?;
+            wal.spawn_thread(&core.inbox_sender, &core.shared)?;
             return wal.submit(tasks);
         }
         if tasks.is_empty() {
@@ -190,8 +275,8 @@ impl Core {
         Ok(())
     }
 
-    /// Passes `first` and a batch of queued inputs to the member. Returns the current time.
-    fn handle_inputs(&mut self, first: Option<Message>) -> Result<u64, Fatal> {
+    /// Passes a batch of queued inputs to the member. Returns the current time.
+    fn handle_inputs(&mut self) -> Result<u64, Fatal> {
         let now = self.clock.now_ms();
 
         // If a tick is due, give the member a current view of its connections and its I/O.
@@ -215,11 +300,15 @@ impl Core {
 
         // Handle a batch of peer events, then a batch of messages from the inbox.
         let events: Vec<PeerEvent> = self.peers.drain().take(BATCH_MAX).collect();
+        if !events.is_empty() || !self.inbox.is_empty() {
+            self.shared.scheduler.record_request(Instant::now());
+        }
+
         for event in events {
             self.handle_peer_event(now, event)?;
         }
 
-        for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
+        for message in self.inbox.try_iter().take(BATCH_MAX) {
             match message {
                 Message::Input(Input::Shutdown) => {
                     // Refresh the connected peers first, because a leader that shuts down transfers
@@ -240,24 +329,19 @@ impl Core {
         Ok(now)
     }
 
-    /// Waits until a message arrives or the member's next timer is due. Does not wait if peer
-    /// events are queued.
-    fn wait_for_message(&mut self) -> Option<Message> {
-        let timer_ms = self.member.next_tick_ms().saturating_sub(self.clock.now_ms());
-        let may_wait = self.peers.prepare_to_wait();
-        let wait = Duration::from_millis(if may_wait { timer_ms } else { 0 });
-
-        // Let network threads serve linearizable reads directly only while the core thread is
-        // waiting for input. A core thread that is blocked on its disk must not appear to be
-        // serving.
+    /// Returns until when the member may wait for a message: until its next timer, or not at all if
+    /// peer events are queued.
+    fn prepare_to_wait(&self) -> u64 {
+        // Let network threads serve linearizable reads directly only while the member is waiting for
+        // input. A core thread that is blocked on its disk must not appear to be serving.
         self.shared.status.set_can_read_locally(self.member.can_skip_read_index());
-        let message = watchdog::pause(|| self.inbox.recv_timeout(wait).ok());
-        self.shared.status.set_can_read_locally(false);
 
-        if message.is_some() {
-            self.shared.scheduler.record_request(Instant::now());
-        }
-        message
+        let may_wait = self.peers.prepare_to_wait();
+        if may_wait { self.member.next_tick_ms() } else { 0 }
+    }
+
+    fn time_until(&self, at_ms: u64) -> Duration {
+        Duration::from_millis(at_ms.saturating_sub(self.clock.now_ms()))
     }
 
     fn handle_peer_event(&mut self, now: u64, event: PeerEvent) -> Result<(), Fatal> {
@@ -294,7 +378,7 @@ impl Core {
             lifecycle.sleep(REMOVED_WAIT);
             lifecycle.stop();
         };
-        if let Err(e) = super::threads::spawn("removed", stop) {
+        if let Err(e) = super::threads::spawn_in(&self.shared.lifecycle, "removed", stop) {
             self.shared.lifecycle.fail(e);
         }
     }

@@ -26,6 +26,7 @@ mod forward;
 pub mod handler;
 mod heartbeats;
 pub mod hub;
+mod idle_core;
 mod inbox;
 mod incoming;
 mod inspection;

@@ -249,8 +249,9 @@ impl Peers {
 }
 
 impl PeerHandler {
-    /// Passes a raft message to the core thread, through the validation thread if it is large.
-    /// Appends and proposals keep their order; other messages may overtake them.
+    /// Queues a raft message for the core thread, through the validation thread if it is large.
+    /// Appends and proposals keep their order; other messages may overtake them. The caller must
+    /// wake the core thread.
     fn submit(&self, message: Message, ack: Option<Ack>) -> bool {
         let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
         let is_ordered = matches!(message.kind, MessageType::MsgApp | MessageType::MsgProp);
@@ -271,6 +272,7 @@ impl PeerHandler {
 
         self.run_in_order(move |handler| {
             handler.validate_and_send(message, ack);
+            handler.inputs.wake();
         });
         true
     }
@@ -300,7 +302,7 @@ impl PeerHandler {
             Some(ack) => PeerEvent::Process { message, ack },
             None => PeerEvent::Message(message),
         };
-        self.inputs.send(event)
+        self.inputs.send_without_wake(event)
     }
 
     fn try_reserve(&self) -> bool {
@@ -403,6 +405,13 @@ impl LocalMember for PeerHandler {
         self.submit(message, None)
     }
 
+    fn flush_received(&self) {
+        let is_handled = self.shared.idle_core.try_step();
+        if !is_handled {
+            self.inputs.wake();
+        }
+    }
+
     fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>> {
         let (ack, receiver) = oneshot::channel();
 
@@ -412,6 +421,7 @@ impl LocalMember for PeerHandler {
             let _ = ack.send(Err(reason.into()));
         } else if self.try_reserve() {
             self.submit(message, Some(ack));
+            self.inputs.wake();
         } else {
             let _ = ack.send(Err("raft message queue is full".into()));
         }

@@ -30,6 +30,7 @@ pub struct Shared {
     pub audit: Option<Arc<super::audit::AuditLog>>,
     pub memory: super::memory::Memory,
     pub lifecycle: Lifecycle,
+    pub idle_core: super::idle_core::IdleCore,
     /// Shares the CPU between requests and background work.
     pub scheduler: Scheduler,
     /// The token provider and the password hashing pool.

@@ -93,11 +93,6 @@ fn take_over(core: &Mutex<Core>, syncing_since: &Mutex<Option<Instant>>) {
     // If the sync has just returned, the core thread may keep the lock indefinitely.
     let Some(mut core) = core.try_lock() else { return };
     while is_needed() && core.is_running() {
-        // The member must be marked as failed before the core thread gets it back.
-        let result = catch_unwind(AssertUnwindSafe(|| core.step_without_wal()))
-            .unwrap_or_else(|_| Err(Fatal::Internal("the standby thread panicked".into())));
-        if let Err(error) = result {
-            core.shared.lifecycle.fail(error);
-        }
+        core.step_without_wal();
     }
 }

@@ -8,6 +8,7 @@ use super::disk::measured;
 use super::forward::Forwarder;
 use super::handler::Handler;
 use super::heartbeats::HeartbeatMonitor;
+use super::idle_core::{IdleCore, Load};
 use super::inbox::Inbox;
 use super::lifecycle::{ExitReason, Host, Lifecycle, Phase};
 use super::limits::TenantLimits;
@@ -228,7 +229,7 @@ fn serve(
     // Start the core thread and its helpers.
     let mut wal = WalHandle::new(wal);
     if member.is_pipelined() {
-        wal.spawn_thread(&inbox, &shared.lifecycle)?;
+        wal.spawn_thread(&inbox, &shared)?;
     }
     corruption::start(config, checker, &shared, &inbox)?;
     let core = core::Core {
@@ -237,7 +238,7 @@ fn serve(
         wal_tasks: Vec::new(),
         peers,
         forwarder: Forwarder::start(shared.clone(), credentials.connector.clone(), inbox.clone())?,
-        apply_jobs: super::apply_thread::start(inbox.clone(), shared.lifecycle.clone())?,
+        apply_jobs: super::apply_thread::start(inbox.clone(), shared.clone())?,
         inbox_sender: inbox.clone(),
         inbox: messages,
         shared: shared.clone(),
@@ -249,6 +250,9 @@ fn serve(
         host: host.clone(),
         recorder: MetricsRecorder::default(),
         next_peer_status_ms: 0,
+        idle: None,
+        load: Load::new(Instant::now()),
+        span: tracing::Span::current(),
         stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
         verify,
     };
@@ -332,6 +336,7 @@ fn shared_state(
         snapshot_save_steps: Default::default(),
         memory: super::memory::Memory::new(config.memory_plan()),
         lifecycle: lifecycle.clone(),
+        idle_core: IdleCore::default(),
         scheduler: Scheduler::new(config.background_cpu_percent, cpus),
         auth: Auth::new(config, clock, timeout)?,
         db_snapshots: db_snapshot::DbSnapshots::new(snap_dir(config)),

@@ -4,11 +4,12 @@
 //! [is pipelined]: member::Member::is_pipelined
 
 use super::inbox::Inbox;
-use super::lifecycle::Lifecycle;
 use super::pending_io::as_wal_writer;
+use super::shared::Shared;
 use super::threads::spawn;
 use member::{Fatal, Input, WalSynced, WalTask, WalWriter};
 use queue::{Receiver, Sender, queue};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 /// A handle to the WAL writer, which runs either inline or on its own thread.
@@ -60,17 +61,22 @@ impl WalHandle {
     ///
     /// # Errors
     /// The thread could not be spawned.
-    pub fn spawn_thread(&mut self, inbox: &Inbox, lifecycle: &Lifecycle) -> Result<(), Fatal> {
+    pub fn spawn_thread(&mut self, inbox: &Inbox, shared: &Arc<Shared>) -> Result<(), Fatal> {
         let Some(writer) = self.inline.take() else { return Ok(()) };
 
         let (tasks, queue) = queue(usize::MAX);
         let inbox = inbox.clone();
-        let lifecycle = lifecycle.clone();
+        let shared = shared.clone();
 
-        let work = move || run(*writer, &queue, &inbox, &lifecycle);
+        let work = move || run(*writer, &queue, &inbox, &shared);
         let thread = spawn("wal-writer", || as_wal_writer(work))?;
         self.thread = Some(WalThread { tasks: WalQueue(tasks), thread });
         Ok(())
+    }
+
+    /// Returns the queue of the writer's thread, if it has one.
+    pub fn queue(&self) -> Option<WalQueue> {
+        self.thread.as_ref().map(|thread| thread.tasks.clone())
     }
 
     /// Submits WAL tasks in order. An inline writer returns the sync result; a writer thread sends
@@ -124,7 +130,7 @@ fn run(
     mut writer: WalWriter,
     tasks: &Receiver<Vec<WalTask>>,
     inbox: &Inbox,
-    lifecycle: &Lifecycle,
+    shared: &Shared,
 ) -> Option<WalWriter> {
     while let Ok(first) = tasks.recv() {
         let mut batch = first.into_iter().chain(tasks.try_iter().flatten());
@@ -132,11 +138,9 @@ fn run(
 
         match written.and_then(|()| writer.sync()) {
             // If the core has stopped, discard the result but keep writing the queued tasks.
-            Ok(done) => {
-                let _ = inbox.send(Input::WalSynced(Box::new(done)).into());
-            }
+            Ok(done) => shared.idle_core.complete(inbox, Input::WalSynced(Box::new(done)).into()),
             Err(e) => {
-                lifecycle.fail(e);
+                shared.lifecycle.fail(e);
                 return None;
             }
         }

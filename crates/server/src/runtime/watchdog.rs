@@ -5,7 +5,7 @@
 //! would shorten none of these.
 
 use super::clock::Clock;
-use std::cell::OnceCell;
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use std::time::Duration;
 const PAUSED: u64 = u64::MAX;
 
 thread_local! {
-    static WATCHDOG: OnceCell<Watchdog> = const { OnceCell::new() };
+    static WATCHDOG: RefCell<Option<Watchdog>> = const { RefCell::new(None) };
 }
 
 /// A timer that one thread restarts, and that all threads can read through its clones.
@@ -30,13 +30,15 @@ impl Watchdog {
         Watchdog { clock: Clock::start(), busy_since_ms: Arc::new(AtomicU64::new(PAUSED)) }
     }
 
-    /// Starts to watch the calling thread.
+    /// Starts to watch the calling thread. Any other watched thread must be in a pause.
     pub fn attach(&self) {
-        WATCHDOG.with(|slot| slot.get_or_init(|| self.clone()).restart());
+        WATCHDOG.set(Some(self.clone()));
+        self.restart();
     }
 
     /// Stops watching. The watched thread calls this, outside of any pause.
     pub fn detach(&self) {
+        WATCHDOG.set(None);
         self.busy_since_ms.store(PAUSED, Ordering::Relaxed);
     }
 
@@ -54,8 +56,8 @@ impl Watchdog {
 /// Runs `work`, which may take any time, and then restarts the calling thread's watchdog, if it has
 /// one. Calls may be nested.
 pub fn pause<T>(work: impl FnOnce() -> T) -> T {
-    WATCHDOG.with(|slot| {
-        let Some(watchdog) = slot.get() else { return work() };
+    WATCHDOG.with_borrow(|slot| {
+        let Some(watchdog) = slot else { return work() };
         let was_running = watchdog.busy_since_ms.swap(PAUSED, Ordering::Relaxed) != PAUSED;
 
         let result = work();

@@ -37,14 +37,23 @@ pub fn bypass<E, M>(main: Sender<M>, wakeup: fn() -> M) -> (BypassSender<E, M>, 
 impl<E, M> BypassSender<E, M> {
     /// Queues an event. Returns `false` if the receiver has been dropped.
     pub fn send(&self, event: E) -> bool {
-        let is_sent = self.events.send(event).is_ok();
+        let is_sent = self.send_without_wake(event);
+        self.wake();
+        is_sent
+    }
 
+    /// Like [`BypassSender::send`], but the caller must call [`BypassSender::wake`] afterward.
+    pub fn send_without_wake(&self, event: E) -> bool {
+        self.events.send(event).is_ok()
+    }
+
+    /// Makes the receiver look at the queued events.
+    pub fn wake(&self) {
         let was_notified = self.notified.swap(true, Ordering::AcqRel);
         if !was_notified {
             // If the main queue is full, the receiver is about to run anyway.
             let _ = self.main.try_send((self.wakeup)());
         }
-        is_sent
     }
 }
 

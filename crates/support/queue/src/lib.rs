@@ -86,10 +86,19 @@ impl<T> Queue<T> {
     }
 
     fn pop(&self, deadline: Option<Instant>) -> Result<T, RecvTimeoutError> {
+        let mut state = self.wait(deadline)?;
+        Ok(state.messages.pop_front().expect("the wait has ended with a message"))
+    }
+
+    /// Returns the locked state as soon as it has a message.
+    fn wait(
+        &self,
+        deadline: Option<Instant>,
+    ) -> Result<MutexGuard<'_, State<T>>, RecvTimeoutError> {
         let mut state = self.state();
         loop {
-            if let Some(message) = state.messages.pop_front() {
-                return Ok(message);
+            if !state.messages.is_empty() {
+                return Ok(state);
             }
             if state.senders == 0 {
                 return Err(RecvTimeoutError::Disconnected);
@@ -142,7 +151,7 @@ impl<T> Sender<T> {
         message: T,
         reserve: usize,
     ) -> Result<bool, TrySendError<T>> {
-        let state = self.0.push(message, self.0.limit + reserve)?;
+        let state = self.0.push(message, self.0.limit.saturating_add(reserve))?;
         Ok(state.woken < state.asleep)
     }
 
@@ -206,6 +215,11 @@ impl<T> Receiver<T> {
     /// The timeout elapsed, or the queue is empty and all senders have been dropped.
     pub fn recv_timeout(&self, timeout: Duration) -> Result<T, RecvTimeoutError> {
         self.0.pop(Instant::now().checked_add(timeout))
+    }
+
+    /// Like [`Receiver::recv_timeout`], but leaves the message in the queue.
+    pub fn wait_timeout(&self, timeout: Duration) {
+        drop(self.0.wait(Instant::now().checked_add(timeout)));
     }
 
     /// Returns whether no message is queued.
