@@ -20,9 +20,13 @@ fn bench(args: &[&str]) -> Output {
 }
 
 fn start_server() -> RunningServer {
+    start_server_in(ServerEnv { members: 1, ..ServerEnv::default() })
+}
+
+fn start_server_in(env: ServerEnv) -> RunningServer {
     let spec = ServerSpec::parse(&format!("one={}", oxetcd_binary().display()))
         .expect("server command should parse");
-    let env = ServerEnv { dir: std::env::temp_dir(), core: None, members: 1, certs: None };
+    let env = ServerEnv { dir: std::env::temp_dir(), ..env };
     RunningServer::start(&spec, &env, "bench-black-box").expect("failed to start the server")
 }
 
@@ -111,9 +115,11 @@ fn comparing_server_with_itself_reports_no_errors() {
 
 #[test]
 fn invalid_arguments_and_unreachable_servers_exit_1() {
-    let cases: [(&[&str], &str); 4] = [
+    let cases: [(&[&str], &str); 6] = [
         (&["compare", "--foo"], "unknown flag: --foo"),
         (&["compare"], "--a must be name=COMMAND"),
+        (&["compare", "--a=a", "--b=b", "--follower"], "needs --members 2"),
+        (&["compare", "--a=a", "--b=b", "--write-delay=500us"], "whole number of milliseconds"),
         (&["--stages", "kubernetes"], "need --server-pid"),
         (&["--endpoints", DEAD_ADDRESS, "kubernetes"], DEAD_ADDRESS),
     ];
@@ -123,6 +129,19 @@ fn invalid_arguments_and_unreachable_servers_exit_1() {
         assert_eq!(output.status.code(), Some(1), "{args:?}");
         assert!(text(&output).contains(error), "{}", text(&output));
     }
+}
+
+#[test]
+fn load_goes_to_a_follower_of_a_cluster_behind_relays() {
+    let round_trip = Duration::from_millis(1);
+    let env = ServerEnv { members: 3, round_trip, follower: true, ..ServerEnv::default() };
+    let server = start_server_in(env);
+
+    let status = Control::open(&server.target())
+        .and_then(|mut control| control.status())
+        .expect("failed to read the status");
+    assert_ne!(status.leader, 0);
+    assert_ne!(status.header.expect("the response has a header").member_id, status.leader);
 }
 
 #[test]

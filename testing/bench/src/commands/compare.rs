@@ -4,6 +4,7 @@ use super::{CommandError, CommandResult, stage_plan};
 use crate::affinity;
 use crate::args::ParsedArgs;
 use crate::compare::Comparison;
+use crate::compare::disk;
 use crate::compare::measure::RowRunner;
 use crate::compare::rows::{ALL, Row, Sizes};
 use crate::compare::seeds::Seeds;
@@ -45,6 +46,15 @@ pub const FLAGS: &[Flag] = &[
         Kind::Uint,
         "1",
         "number of members per cluster, all pinned to --server-core",
+    ),
+    Flag::switch("follower", "send the load to a follower instead of the leader"),
+    Flag::new("round-trip", Kind::Duration, "0s", "time to add to each round trip between members"),
+    Flag::switch("loop-devices", "give each member its own block device (requires root)"),
+    Flag::new(
+        "write-delay",
+        Kind::Duration,
+        "0s",
+        "time to add to each disk write; implies --loop-devices (requires nbdkit and nbdfuse)",
     ),
     Flag::new(
         "certs",
@@ -119,12 +129,8 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
     let (a, b) = (server_spec("a")?, server_spec("b")?);
     let sizes = sizes(parsed);
     let rows = rows(parsed, &sizes)?;
-    let certs = match parsed.text("certs") {
-        "" => None,
-        path => Some(Certs::open(Path::new(path))?),
-    };
-    let members = parsed.size("members").max(1);
-    let env = ServerEnv { dir: dir(parsed), core: core(parsed, "server-core"), members, certs };
+    let env = server_env(parsed)?;
+
     let _awake = prepare_process(parsed)?;
     let json = open_json_output(parsed)?;
 
@@ -141,6 +147,35 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
     let mut comparison =
         Comparison { a, b, rows, pairs: parsed.size("pairs").max(1), measure, json };
     Ok(comparison.run(&mut std::io::stdout())?)
+}
+
+fn server_env(parsed: &ParsedArgs) -> Result<ServerEnv, CommandError> {
+    let certs = match parsed.text("certs") {
+        "" => None,
+        path => Some(Certs::open(Path::new(path))?),
+    };
+
+    let members = parsed.size("members").max(1);
+    let follower = parsed.is_true("follower");
+    if follower && members == 1 {
+        return Err("--follower needs --members 2 or more".into());
+    }
+
+    let write_delay = parsed.duration("write-delay");
+    let loop_devices = parsed.is_true("loop-devices") || !write_delay.is_zero();
+    if loop_devices {
+        disk::check_requirements(write_delay)?;
+    }
+
+    Ok(ServerEnv {
+        dir: dir(parsed),
+        core: core(parsed, "server-core"),
+        members,
+        certs,
+        round_trip: parsed.duration("round-trip"),
+        write_delay: loop_devices.then_some(write_delay),
+        follower,
+    })
 }
 
 fn sizes(parsed: &ParsedArgs) -> Sizes {

@@ -3,8 +3,10 @@
 
 pub mod background;
 pub mod copy;
+pub mod disk;
 mod flood;
 pub mod measure;
+pub mod relay;
 pub mod rows;
 pub mod seeds;
 pub mod server;

@@ -2,14 +2,17 @@
 //! is stopped by PID.
 
 use super::copy;
+use super::disk::Disk;
+use super::relay::Relay;
 use crate::affinity;
 use crate::control::{self, Control};
 use crate::procs::Usage;
 use crate::wire::Target;
 use rustix::process::{Pid, Signal, kill_process};
-use std::fs::File;
+use std::fs::{DirBuilder, File};
 use std::io;
 use std::net::TcpListener;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -46,8 +49,8 @@ impl ServerSpec {
     }
 }
 
-/// The environment that both servers run in: directory, CPU core, cluster size and TLS.
-#[derive(Clone, Debug)]
+/// The environment that both servers run in: directory, CPU core, cluster size, network and disks.
+#[derive(Clone, Debug, Default)]
 pub struct ServerEnv {
     /// Parent of the data directories. It must be on a real disk.
     pub dir: PathBuf,
@@ -55,6 +58,12 @@ pub struct ServerEnv {
     pub members: usize,
     /// TLS certificates, or `None` for plaintext.
     pub certs: Option<Certs>,
+    /// Time that is added to each round trip between members.
+    pub round_trip: Duration,
+    /// If set, each member has a [`Disk`] of its own with this delay, which may be zero.
+    pub write_delay: Option<Duration>,
+    /// Whether the load goes to a follower instead of the leader.
+    pub follower: bool,
 }
 
 /// Certificates for mutual TLS on client and peer connections.
@@ -133,6 +142,8 @@ impl Drop for TempDir {
 struct Ports {
     client: u16,
     peer: u16,
+    /// The port that other members dial: that of a relay if there is a delay, and otherwise `peer`.
+    advertised_peer: u16,
 }
 
 /// A running server with one or more members. Dropping it stops them.
@@ -140,8 +151,11 @@ struct Ports {
 pub struct RunningServer {
     spec: ServerSpec,
     env: ServerEnv,
+    /// Declared before `dir`, so that the disks are unmounted before it is removed.
+    disks: Vec<Disk>,
     dir: TempDir,
     ports: Vec<Ports>,
+    relays: Vec<Relay>,
     children: Vec<Child>,
     /// Time from process start to the first successful linearizable read.
     pub first_read: Duration,
@@ -153,19 +167,28 @@ impl RunningServer {
     pub fn start(spec: &ServerSpec, env: &ServerEnv, name: &str) -> io::Result<RunningServer> {
         let dir = TempDir::new(&env.dir, name)?;
         let ports =
-            (0..env.members.max(1)).map(|_| free_ports()).collect::<io::Result<Vec<_>>>()?;
-        RunningServer::start_in(spec, env, dir, ports)
+            (0..env.members.max(1)).map(|_| free_ports(env)).collect::<io::Result<Vec<_>>>()?;
+
+        let mut server = RunningServer::prepare(spec, env, dir, ports)?;
+        server.launch()?;
+        Ok(server)
     }
 
     /// Starts a new server on a copy of this server's data. Call [`RunningServer::shutdown`] first.
     /// The ports are reused, because members have persisted each other's peer URLs.
     pub fn start_copy(&self) -> io::Result<RunningServer> {
         let dir = TempDir::new(&self.env.dir, &format!("copy-{}", self.spec.name))?;
-        copy::copy_dir(self.dir.path(), dir.path())?;
-        RunningServer::start_in(&self.spec, &self.env, dir, self.ports.clone())
+        let mut server = RunningServer::prepare(&self.spec, &self.env, dir, self.ports.clone())?;
+        for (from, to) in self.data_dirs().zip(server.data_dirs()) {
+            copy::copy_dir(&from, &to)?;
+        }
+
+        server.launch()?;
+        Ok(server)
     }
 
-    fn start_in(
+    /// Returns a stopped server with empty data directories.
+    fn prepare(
         spec: &ServerSpec,
         env: &ServerEnv,
         dir: TempDir,
@@ -175,12 +198,21 @@ impl RunningServer {
         let mut server = RunningServer {
             spec,
             env,
+            disks: Vec::new(),
             dir,
             ports,
+            relays: Vec::new(),
             children: Vec::new(),
             first_read: Duration::ZERO,
         };
-        server.launch()?;
+
+        for member in 0..server.ports.len() {
+            let path = server.data_dir(member);
+            DirBuilder::new().mode(0o700).create(&path)?;
+            if let Some(delay) = server.env.write_delay {
+                server.disks.push(Disk::mount(&path, delay)?);
+            }
+        }
         Ok(server)
     }
 
@@ -200,25 +232,35 @@ impl RunningServer {
     }
 
     fn launch(&mut self) -> io::Result<()> {
+        let round_trip = self.env.round_trip;
+        if !round_trip.is_zero() {
+            for ports in &self.ports {
+                self.relays.push(Relay::start(ports.advertised_peer, ports.peer, round_trip)?);
+            }
+        }
+
         let started = Instant::now();
         for member in 0..self.ports.len() {
             let mut command = self.command(member)?;
             self.children.push(affinity::with_affinity(self.env.core, || command.spawn())?);
         }
-        let target = self.any_target();
+
+        self.first_read = self.wait_for_read(0, started)?;
+        for member in 1..self.ports.len() {
+            self.wait_for_read(member, started)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until `member` serves a linearizable read, and returns the time since `started`.
+    fn wait_for_read(&mut self, member: usize, started: Instant) -> io::Result<Duration> {
+        let target = self.member_target(member);
         let children = &mut self.children;
         let alive = || children.iter_mut().all(|child| matches!(child.try_wait(), Ok(None)));
-        match control::first_read(&target, started, START_TIMEOUT, alive) {
-            Ok(took) => {
-                self.first_read = took;
-                Ok(())
-            }
-            Err(error) => Err(io::Error::other(format!(
-                "{} did not become ready: {error}\n{}",
-                self.spec.name,
-                self.log()
-            ))),
-        }
+        control::first_read(&target, started, START_TIMEOUT, alive).map_err(|error| {
+            let name = &self.spec.name;
+            io::Error::other(format!("{name} did not become ready: {error}\n{}", self.log(member)))
+        })
     }
 
     fn command(&self, member: usize) -> io::Result<Command> {
@@ -227,16 +269,18 @@ impl RunningServer {
             .command
             .split_first()
             .ok_or_else(|| io::Error::other("server command is empty"))?;
+
         let certs = self.env.certs.as_ref();
         let scheme = if certs.is_some() { "https" } else { "http" };
         let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
-        let Ports { client, peer } = self.ports[member];
+        let Ports { client, peer, advertised_peer } = self.ports[member];
         let cluster: Vec<String> = self
             .ports
             .iter()
             .enumerate()
-            .map(|(i, ports)| format!("m{i}={}", url(ports.peer)))
+            .map(|(i, ports)| format!("m{i}={}", url(ports.advertised_peer)))
             .collect();
+
         let log = File::options()
             .create(true)
             .append(true)
@@ -247,13 +291,14 @@ impl RunningServer {
         {
             command.env_remove(name);
         }
+
         command
             .arg(format!("--name=m{member}"))
-            .arg(format!("--data-dir={}", self.dir.path().join(format!("m{member}")).display()))
+            .arg(format!("--data-dir={}", self.data_dir(member).display()))
             .arg(format!("--listen-client-urls={}", url(client)))
             .arg(format!("--advertise-client-urls={}", url(client)))
             .arg(format!("--listen-peer-urls={}", url(peer)))
-            .arg(format!("--initial-advertise-peer-urls={}", url(peer)))
+            .arg(format!("--initial-advertise-peer-urls={}", url(advertised_peer)))
             .arg(format!("--initial-cluster={}", cluster.join(",")))
             .arg("--log-level=error")
             .arg(QUOTA)
@@ -265,12 +310,22 @@ impl RunningServer {
         Ok(command)
     }
 
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("m0.log")).unwrap_or_default()
+    fn log(&self, member: usize) -> String {
+        std::fs::read_to_string(self.dir.path().join(format!("m{member}.log"))).unwrap_or_default()
     }
 
-    fn any_target(&self) -> Target {
-        self.target_at(self.ports.first().map_or(0, |ports| ports.client))
+    fn data_dir(&self, member: usize) -> PathBuf {
+        self.dir.path().join(format!("m{member}"))
+    }
+
+    /// Returns the members' data directories.
+    pub fn data_dirs(&self) -> impl Iterator<Item = PathBuf> {
+        (0..self.ports.len()).map(|member| self.data_dir(member))
+    }
+
+    /// Returns the client endpoint of the member with the index `member`.
+    pub fn member_target(&self, member: usize) -> Target {
+        self.target_at(self.ports[member].client)
     }
 
     fn target_at(&self, port: u16) -> Target {
@@ -278,17 +333,31 @@ impl RunningServer {
         Target { tls_client, ..Target::new(&format!("127.0.0.1:{port}")) }
     }
 
-    /// Returns the endpoint to send load to: the leader, or the first member if no leader is found.
+    /// Returns the endpoint to send load to: the leader, or a follower if the environment says so.
     pub fn target(&self) -> Target {
-        let targets = self.ports.iter().map(|ports| self.target_at(ports.client));
-        let is_leader = |target: &Target| {
-            let status = Control::open(target).and_then(|mut control| control.status());
+        self.member_target(self.loaded_member())
+    }
+
+    fn loaded_member(&self) -> usize {
+        let leader = self.leader().unwrap_or(0);
+        if self.env.follower { self.member_after(leader) } else { leader }
+    }
+
+    /// Returns the index of the leader, or `None` during an election.
+    pub fn leader(&self) -> Option<usize> {
+        let is_leader = |member: usize| {
+            let target = self.member_target(member);
+            let status = Control::open(&target).and_then(|mut control| control.status());
             status.is_ok_and(|status| {
                 status.header.is_some_and(|header| header.member_id == status.leader)
             })
         };
-        let mut targets = targets.filter(|target| self.ports.len() == 1 || is_leader(target));
-        targets.next().unwrap_or_else(|| self.any_target())
+        (0..self.ports.len()).find(|member| self.ports.len() == 1 || is_leader(*member))
+    }
+
+    /// Returns the index of the next member, wrapping around.
+    pub fn member_after(&self, member: usize) -> usize {
+        (member + 1) % self.ports.len()
     }
 
     /// Returns the current CPU time and memory usage, summed over all members.
@@ -307,6 +376,7 @@ impl RunningServer {
         for mut child in self.children.drain(..) {
             graceful &= terminate(&mut child);
         }
+        self.relays.clear();
         graceful
     }
 }
@@ -340,8 +410,11 @@ pub fn terminate(child: &mut Child) -> bool {
 const PORTS: std::ops::Range<u16> = 16_384..32_768;
 static PORTS_TRIED: AtomicU16 = AtomicU16::new(0);
 
-fn free_ports() -> io::Result<Ports> {
-    Ok(Ports { client: free_port()?, peer: free_port()? })
+fn free_ports(env: &ServerEnv) -> io::Result<Ports> {
+    let client = free_port()?;
+    let peer = free_port()?;
+    let advertised_peer = if env.round_trip.is_zero() { peer } else { free_port()? };
+    Ok(Ports { client, peer, advertised_peer })
 }
 
 /// Returns an unused port, which is different on each call. The search starts at an offset derived
