@@ -72,6 +72,24 @@ pub fn own_cpu() -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or_default())
 }
 
+/// Returns the CPU time of process `pid`, including exited threads, with nanosecond resolution. An
+/// idle member uses less than one clock tick per second, so [`Usage::cpu`] is too coarse for it.
+#[expect(unsafe_code, reason = "rustix cannot read the CPU clock of another process")]
+pub fn precise_cpu(pid: u32) -> io::Result<Duration> {
+    // SAFETY: an all-zero `timespec` is valid, and each call writes only to a local variable.
+    let time = unsafe {
+        let mut clock = 0;
+        let mut time: libc::timespec = std::mem::zeroed();
+        if libc::clock_getcpuclockid(pid.cast_signed(), &raw mut clock) != 0
+            || libc::clock_gettime(clock, &raw mut time) != 0
+        {
+            return Err(io::Error::other(format!("failed to read the CPU time of process {pid}")));
+        }
+        time
+    };
+    Ok(Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
+}
+
 /// Returns the total CPU steal time, during which the hypervisor ran other guests, or `None` if the
 /// kernel does not report it.
 pub fn steal_time() -> Option<Duration> {
@@ -161,6 +179,13 @@ mod tests {
         assert_eq!((usage.rss_anon, usage.vm_rss, usage.vm_hwm), (512 << 10, 1 << 20, 2 << 20));
         assert_eq!(memory("Name:\tkthreadd\n"), Some(Usage::default()));
         assert_eq!(memory("VmRSS:\tmany kB\n"), None);
+    }
+
+    #[test]
+    fn precise_cpu_reads_the_clock_of_the_whole_process() {
+        let before = own_cpu();
+        let cpu = precise_cpu(std::process::id()).unwrap_or_default();
+        assert!((before..=own_cpu()).contains(&cpu), "{cpu:?}");
     }
 
     #[test]

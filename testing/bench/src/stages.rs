@@ -129,6 +129,17 @@ impl Measurement {
     }
 }
 
+/// Returns how often each live thread of the processes `pids` was put on a CPU, by thread ID.
+pub fn time_slices(pids: &[u32]) -> io::Result<BTreeMap<u32, u64>> {
+    let mut slices = BTreeMap::new();
+    for pid in pids {
+        for (id, (_, counters)) in read_threads(*pid)? {
+            slices.insert(id, counters.time_slices);
+        }
+    }
+    Ok(slices)
+}
+
 fn read_threads(pid: u32) -> io::Result<Threads> {
     let mut threads = Threads::new();
     for entry in std::fs::read_dir(format!("/proc/{pid}/task"))? {

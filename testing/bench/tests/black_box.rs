@@ -114,12 +114,29 @@ fn comparing_server_with_itself_reports_no_errors() {
 }
 
 #[test]
+fn cluster_rows_report_their_metrics_without_errors() {
+    oxetcd_e2e::long_test!();
+    let server = oxetcd_binary().display().to_string();
+    let line = "compare --rows=failover-stop,small-50,snapshot-1 --members=3 --clusters=2 \
+                --round-trip=1ms --pairs=1 --run=60ms --warmup=20ms --server-core=-1 \
+                --load-core=-1";
+    let args: Vec<&str> = line.split(' ').chain(["--a", &server, "--b", &server]).collect();
+
+    let report = text(&bench(&args));
+    assert!(!report.contains("**error**"), "{report}");
+    for metric in ["| longest pause ms |", "| wakeups /put |", "| size MB |"] {
+        assert!(report.contains(metric), "{report}");
+    }
+}
+
+#[test]
 fn invalid_arguments_and_unreachable_servers_exit_1() {
-    let cases: [(&[&str], &str); 6] = [
+    let cases: [(&[&str], &str); 7] = [
         (&["compare", "--foo"], "unknown flag: --foo"),
         (&["compare"], "--a must be name=COMMAND"),
         (&["compare", "--a=a", "--b=b", "--follower"], "needs --members 2"),
         (&["compare", "--a=a", "--b=b", "--write-delay=500us"], "whole number of milliseconds"),
+        (&["compare", "--a=a", "--b=b", "--rows=failover-kill"], "need --members 3"),
         (&["--stages", "kubernetes"], "need --server-pid"),
         (&["--endpoints", DEAD_ADDRESS, "kubernetes"], DEAD_ADDRESS),
     ];

@@ -6,7 +6,7 @@ use crate::args::ParsedArgs;
 use crate::compare::Comparison;
 use crate::compare::disk;
 use crate::compare::measure::RowRunner;
-use crate::compare::rows::{ALL, Row, Sizes};
+use crate::compare::rows::{self, ALL, CLUSTER_ROWS, Row, Sizes};
 use crate::compare::seeds::Seeds;
 use crate::compare::server::{Certs, ServerEnv, ServerSpec};
 use cli::{Flag, Kind};
@@ -47,6 +47,7 @@ pub const FLAGS: &[Flag] = &[
         "1",
         "number of members per cluster, all pinned to --server-core",
     ),
+    Flag::new("clusters", Kind::Uint, "1", "number of clusters that small-* runs at once"),
     Flag::switch("follower", "send the load to a follower instead of the leader"),
     Flag::new("round-trip", Kind::Duration, "0s", "time to add to each round trip between members"),
     Flag::switch("loop-devices", "give each member its own block device (requires root)"),
@@ -130,6 +131,9 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
     let sizes = sizes(parsed);
     let rows = rows(parsed, &sizes)?;
     let env = server_env(parsed)?;
+    if env.members < 3 && rows.iter().any(|row| matches!(row.kind, rows::Kind::Failover { .. })) {
+        return Err("the failover rows need --members 3 or more".into());
+    }
 
     let _awake = prepare_process(parsed)?;
     let json = open_json_output(parsed)?;
@@ -188,6 +192,7 @@ fn sizes(parsed: &ParsedArgs) -> Sizes {
         watchers: parsed.size("watchers"),
         watch_put_clients: parsed.size("watch-put-clients").max(1),
         open_clients: parsed.size("open-clients").max(1),
+        clusters: parsed.size("clusters").max(1),
     }
 }
 
@@ -195,9 +200,10 @@ fn rows(parsed: &ParsedArgs, sizes: &Sizes) -> Result<Vec<Row>, CommandError> {
     let selected = parsed.list("rows").iter().map(String::as_str);
     let names: Vec<&str> =
         selected.flat_map(|name| if name == "all" { ALL.to_vec() } else { vec![name] }).collect();
+    let available = [&ALL[..], &CLUSTER_ROWS].concat().join(", ");
     let row = |name: &str| {
         Row::parse(name, sizes)
-            .ok_or_else(|| format!("unknown row {name:?}; available rows: {}", ALL.join(", ")))
+            .ok_or_else(|| format!("unknown row {name:?}; available rows: {available}"))
     };
     Ok(names.into_iter().map(row).collect::<Result<_, _>>()?)
 }

@@ -1,10 +1,10 @@
 //! Runs one benchmark once against one server.
 
 use super::background::{self, BackgroundLoad, BackgroundStats};
-use super::flood;
 use super::rows::{Dataset, Kind, REFERENCE_CLIENTS, Row, Sizes};
 use super::seeds::Seeds;
 use super::server::{RunningServer, ServerEnv, ServerSpec};
+use super::{failover, flood, small, snapshot};
 use crate::control::Control;
 use crate::keys::Random;
 use crate::pacer::Pace;
@@ -28,6 +28,8 @@ const KEY_SIZE: usize = 32;
 /// Number of puts per preload transaction. etcd allows at most 128.
 const PRELOAD_OPS: u64 = 100;
 const PRELOAD_CLIENTS: usize = 32;
+/// Number of connections in [`fill`]. It is low, because their buffers add to a member's memory.
+const FILL_CONNS: usize = 4;
 /// Number of clients that write the preloaded revision history, one put per revision.
 const HISTORY_CLIENTS: usize = 512;
 /// Number of adjacent keys that each read in `txn-mixed` requests.
@@ -90,7 +92,8 @@ impl RunStats {
         self.metrics.iter().find(|(metric, _)| *metric == name).map(|(_, value)| *value)
     }
 
-    fn push(&mut self, name: &'static str, value: f64) {
+    /// Appends the metric `name`.
+    pub(super) fn push(&mut self, name: &'static str, value: f64) {
         self.metrics.push((name, value));
     }
 
@@ -115,7 +118,8 @@ impl RunStats {
         self.add_errors(samples);
     }
 
-    fn add_errors(&mut self, samples: &Samples) {
+    /// Adds the error counts of `samples`.
+    pub(super) fn add_errors(&mut self, samples: &Samples) {
         for (text, count) in samples.errors() {
             *self.errors.entry(text.clone()).or_default() += count;
         }
@@ -209,14 +213,21 @@ impl RowRunner {
             None => RunningServer::start(spec, &self.env, RUN_DIR)?,
             Some(state) => self.seeded(spec, state)?,
         };
+
         let (started, stolen) = (Instant::now(), procs::steal_time());
         let mut stats = match row.kind {
             Kind::Flood => self.measure_flood(row, &server),
             Kind::Load => self.measure_bulk_load(row, &mut server),
             Kind::Watch { keys, rate } => self.measure_watch(row, &server, keys, rate),
             Kind::OpenLoop { background } => self.measure_open_loop(row, &server, background),
+            Kind::Failover { signal } => {
+                failover::measure(&server, signal, self.warmup, self.duration)
+            }
+            Kind::Small { rate } => self.measure_small(row, spec, server, rate),
+            Kind::Snapshot { megabytes } => snapshot::measure(&server, megabytes, self.warmup),
             _ => self.measure_closed_loop(row, &server),
         }?;
+
         // Report steal time, summed over all CPUs. A few percent on the server or load core is
         // enough for the hypervisor to dominate the p99.
         if let Some((before, after)) = stolen.zip(procs::steal_time()) {
@@ -279,9 +290,7 @@ impl RowRunner {
             }
             Kind::Lease => runner::run(plan, &Arc::new(KeepAlive)),
             Kind::TxnMixed => runner::run(plan, &Arc::new(self.mixed())),
-            Kind::OpenLoop { .. } | Kind::Watch { .. } | Kind::Flood | Kind::Load => {
-                Err(io::Error::other("row is not a closed-loop benchmark"))
-            }
+            _ => Err(io::Error::other("row is not a closed-loop benchmark")),
         }
     }
 
@@ -415,6 +424,25 @@ impl RowRunner {
         let seconds = background_stats.took.as_secs_f64().max(f64::MIN_POSITIVE);
         stats.push(BACKGROUND_RATE, background_stats.count as f64 / seconds);
         Ok(stats)
+    }
+
+    /// Starts the remaining clusters beside `first`, and measures them all at once.
+    fn measure_small(
+        &self,
+        row: &Row,
+        spec: &ServerSpec,
+        first: RunningServer,
+        rate: u32,
+    ) -> io::Result<RunStats> {
+        let mut clusters = vec![first];
+        for _ in 1..self.sizes.clusters {
+            clusters.push(RunningServer::start(spec, &self.env, RUN_DIR)?);
+        }
+
+        let stats = small::measure(self, row, &clusters, rate);
+        // Stopping many members gracefully, one after another, would take longer than the run.
+        clusters.iter().for_each(RunningServer::kill);
+        stats
     }
 
     /// Measures a put flood, the lag of a stream that watches it, and a bystander's latency.
@@ -576,7 +604,26 @@ fn preload(target: &Target, state: Dataset, keys: TxnPut, history: Put) -> io::R
     Ok(())
 }
 
-fn merged_samples(outcome: &Outcome) -> Samples {
+/// Returns a workload that writes values of `value_size` bytes to `keys` keys in order.
+pub(super) fn sequential_puts(keys: u64, value_size: usize) -> Arc<Put> {
+    let space = KeySpace { key_size: KEY_SIZE, size: keys, sequential: true };
+    Arc::new(Put { space, value: Random::new(VALUE_SEED).bytes(value_size) })
+}
+
+/// Sends `puts` unmeasured puts of `value_size` bytes to `keys` keys.
+pub(super) fn fill(
+    server: &RunningServer,
+    puts: u64,
+    keys: u64,
+    value_size: usize,
+) -> io::Result<()> {
+    let plan =
+        Plan { total: Some(puts), ..Plan::new(&server.target(), FILL_CONNS, PRELOAD_CLIENTS) };
+    ensure_no_errors(&runner::run(&plan, &sequential_puts(keys, value_size))?)
+}
+
+/// Returns the samples of all series of `outcome`.
+pub(super) fn merged_samples(outcome: &Outcome) -> Samples {
     let mut all = Samples::default();
     outcome.series.iter().for_each(|samples| all.merge(samples.clone()));
     all
@@ -591,7 +638,8 @@ fn ensure_no_errors(outcome: &Outcome) -> io::Result<()> {
     outcome.series.iter().try_for_each(ensure_no_sample_errors)
 }
 
-fn ensure_no_sample_errors(samples: &Samples) -> io::Result<()> {
+/// Like [`ensure_no_errors`], for one series.
+pub(super) fn ensure_no_sample_errors(samples: &Samples) -> io::Result<()> {
     match samples.errors().iter().next() {
         Some((error, count)) => {
             Err(io::Error::other(format!("{error} ({count} times) before the measurement")))

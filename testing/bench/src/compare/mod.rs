@@ -4,12 +4,15 @@
 pub mod background;
 pub mod copy;
 pub mod disk;
+mod failover;
 mod flood;
 pub mod measure;
 pub mod relay;
 pub mod rows;
 pub mod seeds;
 pub mod server;
+mod small;
+mod snapshot;
 pub mod table;
 pub mod targets;
 
@@ -93,10 +96,10 @@ impl Comparison {
     fn run_once(&mut self, row: &Row, pair: usize, spec: &ServerSpec) -> io::Result<RunStats> {
         let stats =
             self.measure.run(row, spec).unwrap_or_else(|error| RunStats::from_error(&error));
-        // The first metric of every benchmark is its throughput.
-        let (metric, rate) = stats.metrics.first().copied().unwrap_or((measure::RATE, 0.0));
+        // The first metric of every benchmark is its main result.
+        let (metric, value) = stats.metrics.first().copied().unwrap_or((measure::RATE, 0.0));
         let failed: u64 = stats.errors.values().sum();
-        errln!("{row}, pair {}, {}: {metric} {rate:.0}, {failed} errors", pair + 1, spec.name);
+        errln!("{row}, pair {}, {}: {metric} {value:.0}, {failed} errors", pair + 1, spec.name);
         for error in stats.errors.keys() {
             errln!("  {error}");
         }

@@ -1,6 +1,7 @@
 //! The benchmarks that `compare` can run. Each one is a named row of the result table.
 
 use super::background::BackgroundLoad;
+use rustix::process::Signal;
 use std::fmt;
 
 /// The benchmarks selected by `--rows all`, in table order.
@@ -38,6 +39,10 @@ pub const ALL: [&str; 31] = [
     "load",
 ];
 
+/// The benchmarks that are meant for three members, and that `--rows all` therefore omits.
+pub const CLUSTER_ROWS: [&str; 6] =
+    ["failover-kill", "failover-term", "failover-stop", "small-idle", "small-100", "snapshot-130"];
+
 /// Size parameters shared by all benchmarks.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
@@ -57,6 +62,8 @@ pub struct Sizes {
     pub watch_put_clients: usize,
     /// Number of clients in the open-loop benchmarks.
     pub open_clients: usize,
+    /// Number of independent clusters in the `small-*` benchmarks.
+    pub clusters: usize,
 }
 
 /// The workload of a benchmark.
@@ -85,6 +92,18 @@ pub enum Kind {
     Flood,
     /// Writes many keys, restarts the server, and measures the time to the first read.
     Load,
+    /// Puts through a follower while the leader receives `signal`.
+    Failover {
+        signal: Signal,
+    },
+    /// Clusters with little data, each of which receives `rate` puts per second, possibly 0.
+    Small {
+        rate: u32,
+    },
+    /// The download of a database snapshot that holds `megabytes` of values.
+    Snapshot {
+        megabytes: u32,
+    },
 }
 
 /// The data that is loaded into a server before a benchmark starts.
@@ -117,7 +136,19 @@ impl Row {
         if name == "load" {
             return row(Kind::Load, LOAD_CLIENTS);
         }
+
         let (start, last) = name.rsplit_once('-')?;
+        let number = last.parse().ok().filter(|number| *number > 0);
+        match (start, last) {
+            ("failover", "kill") => return row(Kind::Failover { signal: Signal::KILL }, 1),
+            ("failover", "term") => return row(Kind::Failover { signal: Signal::TERM }, 1),
+            ("failover", "stop") => return row(Kind::Failover { signal: Signal::STOP }, 1),
+            ("small", "idle") => return row(Kind::Small { rate: 0 }, 0),
+            ("small", _) => return row(Kind::Small { rate: number? }, SMALL_CLIENTS),
+            ("snapshot", _) => return row(Kind::Snapshot { megabytes: number? }, 1),
+            _ => {}
+        }
+
         if let Some(keys) = start.strip_prefix("watch-") {
             let rate = if last == "max" {
                 None
@@ -147,6 +178,9 @@ impl Row {
             | Kind::Lease
             | Kind::Watch { .. }
             | Kind::Flood
+            | Kind::Failover { .. }
+            | Kind::Small { .. }
+            | Kind::Snapshot { .. }
             | Kind::Load => {
                 return None;
             }
@@ -163,6 +197,8 @@ pub const REFERENCE_CLIENTS: usize = 1000;
 pub const LOAD_CLIENTS: usize = 256;
 /// Number of put clients in the fixed-rate watch benchmarks.
 const PACED_PUT_CLIENTS: usize = 16;
+/// Number of put clients per cluster in the `small-*` benchmarks.
+const SMALL_CLIENTS: usize = 4;
 
 fn background_from_suffix(name: &str, sizes: &Sizes) -> Option<Option<BackgroundLoad>> {
     Some(match name {
@@ -209,11 +245,12 @@ pub mod tests {
         watchers: 10,
         watch_put_clients: 32,
         open_clients: 64,
+        clusters: 1,
     };
 
     #[test]
     fn all_row_names_parse() {
-        for name in ALL {
+        for name in ALL.into_iter().chain(CLUSTER_ROWS) {
             assert_eq!(Row::parse(name, &SIZES).map(|row| row.name).as_deref(), Some(name));
         }
     }
@@ -249,6 +286,9 @@ pub mod tests {
             "watch-1-0",
             "watch-1-fast",
             "get-5",
+            "failover-9",
+            "small-0",
+            "snapshot-0",
         ] {
             assert_eq!(Row::parse(invalid, &SIZES), None, "{invalid}");
         }

@@ -338,6 +338,17 @@ impl RunningServer {
         self.member_target(self.loaded_member())
     }
 
+    /// Like [`RunningServer::target`], but for a client that is as far away as the other members.
+    /// The endpoint works until the relay is dropped.
+    pub fn distant_target(&self) -> io::Result<(Target, Option<Relay>)> {
+        if self.env.round_trip.is_zero() {
+            return Ok((self.target(), None));
+        }
+
+        let relay = Relay::start(0, self.ports[self.loaded_member()].client, self.env.round_trip)?;
+        Ok((self.target_at(relay.port), Some(relay)))
+    }
+
     fn loaded_member(&self) -> usize {
         let leader = self.leader().unwrap_or(0);
         if self.env.follower { self.member_after(leader) } else { leader }
@@ -368,6 +379,18 @@ impl RunningServer {
     /// Returns the members' process IDs.
     pub fn pids(&self) -> Vec<u32> {
         self.children.iter().map(Child::id).collect()
+    }
+
+    /// Sends `signal` to the member with the index `member`.
+    pub fn signal(&self, member: usize, signal: Signal) -> io::Result<()> {
+        Ok(kill_process(Pid::from_child(&self.children[member]), signal)?)
+    }
+
+    /// Sends SIGKILL to all members.
+    pub fn kill(&self) {
+        for member in 0..self.children.len() {
+            let _ = self.signal(member, Signal::KILL);
+        }
     }
 
     /// Stops all members. Returns `false` if any had to be killed.

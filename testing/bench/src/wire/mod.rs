@@ -134,12 +134,13 @@ pub enum Rpc {
     LeaseKeepAlive,
     Status,
     Defragment,
+    Snapshot,
     Authenticate,
     MemberList,
 }
 
 impl Rpc {
-    const ALL: [Rpc; 13] = [
+    const ALL: [Rpc; 14] = [
         Rpc::Put,
         Rpc::Range,
         Rpc::RangeStream,
@@ -151,6 +152,7 @@ impl Rpc {
         Rpc::LeaseKeepAlive,
         Rpc::Status,
         Rpc::Defragment,
+        Rpc::Snapshot,
         Rpc::Authenticate,
         Rpc::MemberList,
     ];
@@ -167,6 +169,7 @@ impl Rpc {
             Rpc::LeaseKeepAlive => "/etcdserverpb.Lease/LeaseKeepAlive",
             Rpc::Status => "/etcdserverpb.Maintenance/Status",
             Rpc::Defragment => "/etcdserverpb.Maintenance/Defragment",
+            Rpc::Snapshot => "/etcdserverpb.Maintenance/Snapshot",
             Rpc::Authenticate => "/etcdserverpb.Auth/Authenticate",
             Rpc::MemberList => "/etcdserverpb.Cluster/MemberList",
         }
