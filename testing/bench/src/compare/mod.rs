@@ -63,7 +63,7 @@ impl Comparison {
     /// Writes the summary after the result table: the performance targets and the load generator's
     /// CPU share.
     fn write_summary(&self, results: &Results, out: &mut impl Write) -> io::Result<()> {
-        write!(out, "{}", targets::table(results, self.measure.env.members))?;
+        write!(out, "{}", targets::table(results, &self.measure.env))?;
         write!(out, "{}", table::load_shares(&self.load_shares(results)))
     }
 

@@ -1,13 +1,18 @@
 //! oxetcd's performance targets, expressed as bounds on a metric of the first server or on its
 //! ratio to the same metric of the second server.
 
+use super::failover::PAUSE;
 use super::measure::{
     BACKGROUND_RATE, GET, KEEPALIVE, LAG_P99, P50, P99, PUT_P99_TO_BASELINE, RATE,
     RATE_TO_REFERENCE, RESTART, RSS_ANON, RSS_ANON_RESTARTED, RunStats, SERVER_CPU, STOLEN,
 };
+use super::server::ServerEnv;
+use super::small::{CPU, DATA_DIR, THREADS};
+use super::snapshot::DOWNLOAD;
 use super::table::{Results, median, ratios, rounded};
 use Bound::{AtLeast, AtMost};
 use std::fmt::Write;
+use std::time::Duration;
 
 /// A lower or upper bound on a metric or a ratio.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -85,13 +90,50 @@ const CLUSTER_TARGETS: &[Target] = &[
     (&["put-1000"], RATE, AtLeast(2.5)),
     (&["put-1000"], SERVER_CPU, AtMost(0.4)),
     (&["put-1000"], RSS_ANON, AtMost(HALF)),
+    (&["failover-term"], PAUSE, AtMost(1.0)),
+    (&["small-100"], CPU, AtMost(THIRD)),
+    SNAPSHOT,
 ];
+
+/// Performance targets for a cluster of `--a` servers alone.
+const CLUSTER_LIMITS: &[Target] = &[
+    (&["failover-kill"], PAUSE, AtMost(150.0)),
+    (&["small-idle"], CPU, AtMost(3.0)),
+    (&["small-idle"], RSS_ANON, AtMost(16.0)),
+    (&["small-idle"], THREADS, AtMost(20.0)),
+    (&["small-idle", "small-100"], DATA_DIR, AtMost(48.0)),
+];
+
+/// Performance targets for the ratio to the `--b` server on a slow network or disk. The throughput
+/// targets do not apply there, because they assume that the CPU is the bottleneck.
+const DELAYED_TARGETS: &[Target] = &[(&["put-1"], P50, AtMost(1.0)), SNAPSHOT];
+const SNAPSHOT: Target = (&["snapshot-130"], DOWNLOAD, AtMost(1.0));
+
+/// Performance targets for three `--a` servers that are [`DISTANT_ROUND_TRIP`] apart: a
+/// linearizable read takes little more than one round trip, even at a follower.
+const DISTANT_LIMITS: &[Target] = &[(&["range-l-1", "range-l-50"], P50, AtMost(38.0))];
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(30);
+
+/// Returns the targets that apply in `env`: those for the ratio to the `--b` server, and those for
+/// the `--a` server alone.
+fn targets_in(env: &ServerEnv) -> (&'static [Target], &'static [Target]) {
+    let slow_disk = env.write_delay.is_some_and(|delay| !delay.is_zero());
+    if env.members == 3 && env.round_trip == DISTANT_ROUND_TRIP {
+        (DELAYED_TARGETS, DISTANT_LIMITS)
+    } else if slow_disk || !env.round_trip.is_zero() {
+        (DELAYED_TARGETS, &[])
+    } else if env.members > 1 {
+        (CLUSTER_TARGETS, CLUSTER_LIMITS)
+    } else {
+        (AGAINST_SECOND, AGAINST_ITSELF)
+    }
+}
 
 /// Returns a table of the targets and measured values for the benchmarks that ran, or an empty
 /// string if none has a target.
-pub fn table(results: &Results, members: usize) -> String {
-    let (against_second, against_itself) =
-        if members > 1 { (CLUSTER_TARGETS, &[][..]) } else { (AGAINST_SECOND, AGAINST_ITSELF) };
+pub fn table(results: &Results, env: &ServerEnv) -> String {
+    let (against_second, against_itself) = targets_in(env);
+
     let mut lines = String::new();
     for target in against_second {
         for (row, pairs) in results.iter().filter(|(row, _)| applies_to(target, &row.name)) {
@@ -108,6 +150,7 @@ pub fn table(results: &Results, members: usize) -> String {
             );
         }
     }
+
     for target in against_itself {
         for (row, pairs) in results.iter().filter(|(row, _)| applies_to(target, &row.name)) {
             let values: Vec<f64> = pairs.iter().filter_map(|(a, _)| a.get(target.1)).collect();
@@ -117,6 +160,7 @@ pub fn table(results: &Results, members: usize) -> String {
             write_line(&mut lines, target, &row.name, "", median(&values), &runs);
         }
     }
+
     if lines.is_empty() {
         return lines;
     }
@@ -184,8 +228,12 @@ mod tests {
         (row, values.iter().map(|(a, b)| (stats(*a), stats(*b))).collect())
     }
 
+    fn env(members: usize) -> ServerEnv {
+        ServerEnv { members, ..ServerEnv::default() }
+    }
+
     fn target_lines(results: &Results) -> Vec<String> {
-        table(results, 1).lines().skip(3).map(str::to_owned).collect()
+        table(results, &env(1)).lines().skip(3).map(str::to_owned).collect()
     }
 
     #[test]
@@ -208,14 +256,35 @@ mod tests {
     #[test]
     fn slower_background_work_misses_target() {
         let results = vec![result("open-put-list", BACKGROUND_RATE, &[(1.0, 2.0)])];
-        assert!(table(&results, 1).contains("| ≥ 1.00 | 0.500 | **missed** |"));
+        assert!(table(&results, &env(1)).contains("| ≥ 1.00 | 0.500 | **missed** |"));
     }
 
     #[test]
     fn clusters_use_separate_targets() {
         let results = vec![result("put-1000", RATE, &[(2.7, 1.0)])];
-        assert!(table(&results, 1).contains("| ≥ 3.00 | 2.70 | **missed** |"));
-        assert!(table(&results, 3).contains("| ≥ 2.50 | 2.70 | met |"));
+        assert!(table(&results, &env(1)).contains("| ≥ 3.00 | 2.70 | **missed** |"));
+        assert!(table(&results, &env(3)).contains("| ≥ 2.50 | 2.70 | met |"));
+    }
+
+    #[test]
+    fn targets_apply_only_under_their_conditions() {
+        let results = vec![
+            result("range-l-50", P50, &[(60.0, 120.0)]),
+            result("put-1", P50, &[(5.0, 6.0)]),
+            result("failover-kill", PAUSE, &[(40.0, 1500.0)]),
+        ];
+        let read = "| range-l-50 | p50 ms |  | ≤ 38.0 | 60.0 | **missed** |";
+        let put = "| put-1 | p50 ms | the second server's | ≤ 1.00 | 0.833 | met |";
+        let failover = "| failover-kill | longest pause ms |  | ≤ 150 | 40.0 | met |";
+
+        for (round_trip_ms, write_delay_ms, expected) in
+            [(0, 0, &[failover][..]), (1, 0, &[put]), (0, 1, &[put]), (30, 0, &[put, read])]
+        {
+            let round_trip = Duration::from_millis(round_trip_ms);
+            let write_delay = Some(Duration::from_millis(write_delay_ms));
+            let text = table(&results, &ServerEnv { round_trip, write_delay, ..env(3) });
+            assert_eq!(text.lines().skip(3).collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]
