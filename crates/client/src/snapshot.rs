@@ -5,6 +5,7 @@ use crate::call::Stream;
 use crate::client::Client;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
+#[cfg(not(feature = "tls"))]
 use sha2::{Digest as _, Sha256};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -208,6 +209,28 @@ pub async fn receive(
     verifier.finish()
 }
 
+/// SHA-256 from the TLS library, which is twice as fast as `sha2` on CPUs without SHA instructions.
+#[cfg(feature = "tls")]
+struct Sha256(aws_lc_rs::digest::Context);
+
+#[cfg(feature = "tls")]
+impl Sha256 {
+    fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    fn finalize(self) -> Vec<u8> {
+        self.0.finish().as_ref().to_vec()
+    }
+}
+
+#[cfg(feature = "tls")]
+impl Default for Sha256 {
+    fn default() -> Sha256 {
+        Sha256(aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256))
+    }
+}
+
 /// Hashes all but the last 32 bytes of a stream, to compare the hash with those bytes at the end.
 #[derive(Default)]
 struct Verifier {
@@ -261,7 +284,7 @@ mod tests {
     #[test]
     fn truncated_or_corrupted_snapshot_is_rejected() {
         let pages = vec![7; 1024];
-        let sum = Sha256::digest(&pages);
+        let sum = <sha2::Sha256 as sha2::Digest>::digest(&pages);
 
         // The checksum may be split across chunks.
         assert_eq!(verify(&[&pages, &sum]).unwrap().size, 1056);

@@ -1,6 +1,6 @@
 //! The SHA-256 checksum that `etcdctl snapshot save` appends to a database snapshot.
 
-use sha2::{Digest as _, Sha256};
+use aws_lc_rs::digest;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
 
@@ -41,7 +41,7 @@ pub fn verify(mut file: &File) -> io::Result<Checksum> {
     }
 
     file.rewind()?;
-    let mut hasher = Sha256::new();
+    let mut hasher = digest::Context::new(&digest::SHA256);
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut contents = file.take(size - BYTES);
     let progress = cli::progress::Progress::bytes("verifying the checksum", size);
@@ -52,7 +52,7 @@ pub fn verify(mut file: &File) -> io::Result<Checksum> {
 
     let mut stored = [0; BYTES as usize];
     file.read_exact(&mut stored)?;
-    let computed = hasher.finalize();
+    let computed = hasher.finish().as_ref().to_vec();
 
     if computed.as_slice() == stored {
         return Ok(Checksum::Valid);

@@ -13,6 +13,7 @@ use super::events::SnapshotSave;
 use super::readers::Readers;
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
+use aws_lc_rs::digest;
 use bytes::Bytes;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
 use grpc::memory::{CallMemory, Purpose, Reservation};
@@ -21,7 +22,6 @@ use member::fair::{Class, Flow};
 use member::{Principal, Request, access};
 use oxetcd_net::producer;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
@@ -293,7 +293,7 @@ pub fn snapshot(
 ) -> ChunkStream<pb::SnapshotResponse> {
     let steps = opened.map_ok(|(principal, db_snapshot, version)| {
         let principal = principal.without_auth_revision();
-        let digest = Sha256::new();
+        let digest = digest::Context::new(&digest::SHA256);
         let started = Instant::now();
         let log = SnapshotSave::start(db_snapshot.size(), &version);
         let reader = SnapshotReader {
@@ -326,7 +326,8 @@ struct SnapshotReader {
     principal: Principal,
     db_snapshot: OutgoingSnapshot,
     version: String,
-    digest: Sha256,
+    /// AWS-LC hashes twice as fast as the `sha2` crate on CPUs without SHA instructions.
+    digest: digest::Context,
     /// Bytes read so far.
     sent: u64,
     started: Instant,
@@ -381,7 +382,7 @@ impl SnapshotReader {
             return Ok((messages, Some(self)));
         }
 
-        let checksum = Bytes::copy_from_slice(&self.digest.finalize());
+        let checksum = Bytes::copy_from_slice(self.digest.finish().as_ref());
         messages.push(message(checksum, 0));
         self.log.finish();
         self.shared.inspector.record_backup("a client downloaded a snapshot");
