@@ -67,5 +67,5 @@ pub use secure::{Security, TlsPolicy};
 pub use serve::{Connection, Diagnostics, Limits, Listener, Protocols, accept, serve};
 pub use slow_log::{range_text, txn_text};
 pub use spans::{Attribute, CallTracer, Span, SpanOrigin};
-pub use streams::aborted_status;
+pub use streams::{aborted_status, take_watch_backlog_progress};
 pub use usage::{UsageApi, UsageRecorder};

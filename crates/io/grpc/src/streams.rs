@@ -11,6 +11,7 @@ use crate::watch_ledger::WatchLedger;
 use api::pb::etcdserverpb as pb;
 use api::wire::DecodeError;
 use bytes::Bytes;
+use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,6 +21,20 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::Stream;
 use tonic::Status;
+
+/// Number of items in a watch stream's outbox from which its delivery is behind. A watcher that reads
+/// history has fewer, because each of its items holds up to a thousand revisions.
+const BACKLOG_ITEMS: usize = 64;
+
+thread_local! {
+    static HAS_SENT_BACKLOG: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns whether this thread has, since the last call, sent responses of a watch stream that is
+/// behind. A stream whose client does not read sends nothing, so it does not count.
+pub fn take_watch_backlog_progress() -> bool {
+    HAS_SENT_BACKLOG.take()
+}
 
 /// The response side of a watch stream. It ends with an error if a request cannot be read or the
 /// member stops.
@@ -291,6 +306,10 @@ impl Stream for WatchResponseStream {
             }
         };
 
+        if this.outbox.len() >= BACKLOG_ITEMS {
+            HAS_SENT_BACKLOG.set(true);
+        }
+
         this.sending = count;
         Poll::Ready(Some(Ok(responses)))
     }
@@ -403,6 +422,22 @@ mod tests {
         assert!(stream.next().await.unwrap().is_ok());
         drop(responses);
         assert_eq!(stream.next().await.unwrap().err().unwrap().code(), Code::Unavailable);
+    }
+
+    #[tokio::test]
+    async fn backlog_counts_only_while_the_client_reads_it() {
+        let (responses, incoming) = mpsc::channel(2 * BACKLOG_ITEMS);
+        let (_failed, failure) = oneshot::channel();
+        let mut stream = new_stream(incoming, Arc::default(), failure);
+        for _ in 0..=BACKLOG_ITEMS {
+            responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
+        }
+        assert!(!take_watch_backlog_progress());
+
+        for is_behind in [true, false] {
+            assert!(stream.next().await.unwrap().is_ok());
+            assert_eq!(take_watch_backlog_progress(), is_behind);
+        }
     }
 
     /// Returns a burst and its individual responses, from a hub with three watchers on one key.

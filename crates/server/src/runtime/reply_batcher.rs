@@ -14,11 +14,11 @@ use super::trace;
 use super::tracker::Tracker;
 use grpc::memory::{CallMemory, EXEMPT_BYTES, Purpose};
 use member::Responder as _;
-use member::fair::{FairQueue, Flow};
+use member::fair::{Class, FairQueue, Flow};
 use member::{Outcome, Principal, Request, Response, access, read};
 use metrics::Limit;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
 /// Number of responses or small reads, a few microseconds each, that a network thread handles
@@ -26,6 +26,9 @@ use tokio::sync::{mpsc, oneshot};
 const BATCH_MAX: usize = 32;
 /// Number of one client's responses that are sent together, so that they share a packet.
 const CLIENT_QUANTUM: usize = 16;
+/// Maximum time for which watch events go before one batch of write responses, so that no number of
+/// watchers can stop writes.
+const WATCH_PRIORITY_MAX: Duration = Duration::from_millis(50);
 
 /// A response or a ready read, sent from the core thread to a network thread.
 #[derive(Debug)]
@@ -148,6 +151,26 @@ pub fn report_limit(error: &api::Error) {
     limit.report();
 }
 
+/// Holds back write responses while a network thread works off a backlog of watch events.
+///
+/// One write can cause thousands of events, so writers that got an equal share of the thread would
+/// outrun their delivery for ever. The responses wait only for the CPU, and never for a client.
+struct WatchPriority {
+    writes_served: Instant,
+}
+
+impl WatchPriority {
+    /// Returns the class of responses that the next batch must leave out, if any.
+    fn class_to_hold(&mut self, now: Instant, is_sending_backlog: bool) -> Option<Class> {
+        if is_sending_backlog && now < self.writes_served + WATCH_PRIORITY_MAX {
+            return Some(Class::Write);
+        }
+
+        self.writes_served = now;
+        None
+    }
+}
+
 /// Receives batches on a network thread, completing calls and running cheap reads inline.
 ///
 /// When the thread is overloaded, the backlog forms here and is served fairly. Clients send new
@@ -173,6 +196,7 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
             backlog.push(flow, delivery);
         }
 
+        let mut priority = WatchPriority { writes_served: Instant::now() };
         loop {
             while let Ok(batch) = deliveries.try_recv() {
                 for (flow, delivery) in batch {
@@ -181,8 +205,9 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
             }
 
             let now = Instant::now();
+            let skipped = priority.class_to_hold(now, grpc::take_watch_backlog_progress());
             for _ in 0..BATCH_MAX {
-                let Some(delivery) = backlog.pop() else { break };
+                let Some(delivery) = backlog.pop_except(skipped) else { break };
                 complete(delivery, now);
             }
 
@@ -239,6 +264,26 @@ mod tests {
     fn responder(worker: u8) -> (Responder, oneshot::Receiver<Outcome>) {
         let (out, response) = oneshot::channel();
         (Responder::unary(out, WorkerId(worker)), response)
+    }
+
+    #[test]
+    fn watch_backlog_holds_only_writes_and_only_briefly() {
+        let start = Instant::now();
+        let mut priority = WatchPriority { writes_served: start };
+        let mut backlog = FairQueue::new(1);
+        for class in [Class::Write, Class::Write, Class::Read] {
+            backlog.push(Flow { class, ..Flow::default() }, class);
+        }
+        let mut next =
+            |now, is_sending| backlog.pop_except(priority.class_to_hold(now, is_sending));
+
+        assert_eq!(next(start, true), Some(Class::Read));
+        assert_eq!(next(start, true), None);
+
+        let later = start + WATCH_PRIORITY_MAX;
+        assert_eq!(next(later, true), Some(Class::Write));
+        assert_eq!(next(later, true), None);
+        assert_eq!(next(later, false), Some(Class::Write));
     }
 
     #[test]

@@ -120,15 +120,21 @@ impl<T> FairQueue<T> {
     }
 
     pub fn pop(&mut self) -> Option<T> {
-        self.len = self.len.checked_sub(1)?;
+        self.pop_except(None)
+    }
 
+    /// Like [`FairQueue::pop`], but leaves the items of the `skipped` class in the queue.
+    pub fn pop_except(&mut self, skipped: Option<Class>) -> Option<T> {
         for _ in 0..self.lanes.len() {
             let lane = self.next_lane;
             self.next_lane = (lane + 1) % self.lanes.len();
+            if skipped.is_some_and(|class| class as usize == lane) {
+                continue;
+            }
 
-            let item = self.lanes[lane].pop(self.quantum);
-            if item.is_some() {
-                return item;
+            if let Some(item) = self.lanes[lane].pop(self.quantum) {
+                self.len -= 1;
+                return Some(item);
             }
         }
         None
