@@ -7,7 +7,6 @@ use super::pending_io::PendingIo;
 use super::watchdog::pause;
 use crate::logging::{Level, LogRecord};
 use ::disk::{Disk, File, LockKind, Metadata, OpenOptions, RealDisk, SharedDisk};
-use member::Fatal;
 use metrics::Histogram;
 use std::io;
 use std::path::Path;
@@ -25,14 +24,9 @@ struct MeasuredDisk {
 
 /// Returns the real disk with metrics. If `syncs` is false (`--unsafe-no-fsync`), syncs are neither
 /// performed nor counted.
-///
-/// # Errors
-/// The thread that frees deleted files could not be spawned.
-pub fn measured(syncs: bool, pending: PendingIo) -> Result<SharedDisk, Fatal> {
-    let releaser =
-        FileReleaser::start().map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
+pub fn measured(syncs: bool, pending: PendingIo) -> SharedDisk {
     let disk = if syncs { RealDisk::shared() } else { RealDisk::without_sync() };
-    Ok(Arc::new(MeasuredDisk { disk, releaser, pending, syncs }))
+    Arc::new(MeasuredDisk { disk, releaser: FileReleaser::new(), pending, syncs })
 }
 
 /// The role of a file, which selects its I/O metrics.

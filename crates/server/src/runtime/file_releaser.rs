@@ -6,6 +6,8 @@
 //! backend files are therefore kept open and truncated in small steps. This starts only after their
 //! directory is synced, because until then a crash can restore the file.
 
+use super::lifecycle::Lifecycle;
+use super::threads;
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io;
@@ -31,21 +33,25 @@ const MAX_WAIT: Duration = Duration::from_secs(600);
 /// Frees the disk space of deleted files on a background thread.
 #[derive(Debug)]
 pub struct FileReleaser {
-    thread: Sender<File>,
+    files: Sender<File>,
+    /// The other end of `files`, until the first file starts the thread.
+    unstarted: Mutex<Option<Receiver<File>>>,
+    lifecycle: Lifecycle,
     /// Unlinked files, each with the directory that must be synced before the file is truncated.
     unsynced: Mutex<Vec<(PathBuf, File)>>,
 }
 
 impl FileReleaser {
-    /// Starts the thread that frees deleted files.
-    ///
-    /// # Errors
-    /// The thread could not be spawned.
-    pub fn start() -> io::Result<FileReleaser> {
-        let (thread, files) = channel();
-        super::threads::spawn("release", move || run(&files))
-            .map_err(|e| io::Error::other(e.to_string()))?;
-        Ok(FileReleaser { thread, unsynced: Mutex::default() })
+    /// Creates a releaser for the member that the calling thread belongs to.
+    pub fn new() -> FileReleaser {
+        let (files, receiver) = channel();
+        let unstarted = Mutex::new(Some(receiver));
+        FileReleaser {
+            files,
+            unstarted,
+            lifecycle: threads::lifecycle(),
+            unsynced: Mutex::default(),
+        }
     }
 
     /// Runs `unlink`, which removes or replaces `path`, and schedules the old file to be freed if
@@ -75,8 +81,11 @@ impl FileReleaser {
     /// Reports that `dir` was synced, so the files unlinked from it may be freed.
     pub fn on_dir_synced(&self, dir: &Path) {
         for (_, file) in self.unsynced.lock().extract_if(.., |(parent, _)| parent == dir) {
-            // If the thread has exited during shutdown, dropping the file frees it all at once.
-            let _ = self.thread.send(file);
+            // Without the thread, the file is dropped, which frees it all at once.
+            if let Some(files) = self.unstarted.lock().take() {
+                let _ = threads::spawn_in(&self.lifecycle, "release", move || run(&files));
+            }
+            let _ = self.files.send(file);
         }
     }
 }
@@ -141,7 +150,7 @@ fn truncate_gradually(file: &File) {
         }
 
         let pause = MIN_PAUSE.max(2 * started.elapsed());
-        let is_running = super::threads::lifecycle().sleep(pause);
+        let is_running = threads::lifecycle().sleep(pause);
         if !is_running {
             return;
         }
@@ -209,7 +218,7 @@ mod tests {
 
     #[test]
     fn files_are_freed_after_directory_sync() {
-        let releaser = FileReleaser::start().expect("start releaser thread");
+        let releaser = FileReleaser::new();
         let path = large_file("old");
         let next = large_file("next");
 

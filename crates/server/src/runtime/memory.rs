@@ -4,8 +4,6 @@
 //! equivalent data is on the heap (the page cache, the key index and unflushed changes), so every
 //! page of the process is locked when first used.
 
-use super::Phase;
-use super::shared::Shared;
 use crate::config::{Config, MemoryPlan};
 use member::Fatal;
 use rustix::process::{Resource, getrlimit};
@@ -85,15 +83,6 @@ pub fn log_limit(config: &Config) {
             "--max-request-bytes exceeds 1/16 of the memory limit, so the largest requests may be \
              rejected; raise --memory-limit"
         );
-    }
-}
-
-/// Measures the process until the member closes.
-pub fn monitor(shared: &Shared) {
-    while shared.lifecycle.phase() == Phase::Running {
-        let index_bytes = shared.applied.load().index_bytes();
-        let pause = shared.memory.measure(index_bytes, || shared.applied.load().clear_cache());
-        shared.lifecycle.sleep(pause);
     }
 }
 

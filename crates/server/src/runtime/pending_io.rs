@@ -1,14 +1,13 @@
 //! Tracks the disk writes and syncs that have not returned. Latency histograms cannot show a hung
 //! disk, because they count only the calls that have finished.
 
-use super::lifecycle::Lifecycle;
 use super::watchdog;
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Age from which a pending call is logged, and the interval between the checks for one.
+/// Age from which a pending call is logged, and the minimum interval between such messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(3);
 
 thread_local! {
@@ -32,6 +31,7 @@ struct Calls {
     /// The start times of the pending calls, at most one per thread.
     pending: Vec<Instant>,
     finished_for_wal: u64,
+    logged_at: Option<Instant>,
 }
 
 impl PendingIo {
@@ -64,16 +64,17 @@ impl PendingIo {
         self.0.lock().pending.iter().min().copied()
     }
 
-    /// Logs old pending calls until the member stops. This needs its own thread, because the core
-    /// thread may be the one that waits.
-    pub fn monitor(&self, lifecycle: &Lifecycle) {
-        while lifecycle.sleep(LOG_INTERVAL) {
-            let age = self.age();
-            if age >= LOG_INTERVAL {
-                let pending_for = gocompat::format_duration(age);
-                tracing::warn!(pending_for, "a disk write or sync has not returned");
-            }
+    /// Logs the oldest pending call, if it is old and nothing was logged recently.
+    pub fn log_if_hung(&self) {
+        let age = self.age();
+        let logged_at = self.0.lock().logged_at;
+        if age < LOG_INTERVAL || logged_at.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
+            return;
         }
+
+        self.0.lock().logged_at = Some(Instant::now());
+        let pending_for = gocompat::format_duration(age);
+        tracing::warn!(pending_for, "a disk write or sync has not returned");
     }
 }
 

@@ -211,8 +211,7 @@ fn serve(
         inbox: &inbox,
         readers: &readers,
     };
-    wiring.start_memory_monitor()?;
-    wiring.start_disk_monitor()?;
+    wiring.start_monitor()?;
     wiring.start_limits_monitor()?;
     wiring.start_spooler()?;
     wiring.start_watch_hubs(&member, hub_queues, clock)?;
@@ -395,15 +394,21 @@ impl Wiring<'_> {
         Ok(())
     }
 
-    fn start_memory_monitor(&self) -> Result<(), Fatal> {
+    /// Starts the thread that measures the process's memory, and logs disk calls that hang. The core
+    /// thread cannot do that, because it may be the one that waits for the disk.
+    fn start_monitor(&self) -> Result<(), Fatal> {
         let shared = self.shared.clone();
-        spawn("memory-monitor", move || super::memory::monitor(&shared))?;
-        Ok(())
-    }
 
-    fn start_disk_monitor(&self) -> Result<(), Fatal> {
-        let shared = self.shared.clone();
-        spawn("disk-monitor", move || shared.pending_io.monitor(&shared.lifecycle))?;
+        spawn("monitor", move || {
+            while shared.lifecycle.phase() == Phase::Running {
+                shared.pending_io.log_if_hung();
+
+                let index_bytes = shared.applied.load().index_bytes();
+                let clear_caches = || shared.applied.load().clear_cache();
+                let pause = shared.memory.measure(index_bytes, clear_caches);
+                shared.lifecycle.sleep(pause);
+            }
+        })?;
         Ok(())
     }
 
@@ -685,7 +690,7 @@ fn boot_config(
     let sync_tag = if config.unsafe_no_fsync { None } else { Some(random_seed()? as u32) };
 
     Ok(BootConfig {
-        disk: measured(!config.unsafe_no_fsync, pending_io)?,
+        disk: measured(!config.unsafe_no_fsync, pending_io),
         data_dir,
         wal_dir: config.wal_path(),
         wal: wal::WalOptions { sync_tag, starts_small: true, ..wal::WalOptions::default() },
