@@ -14,7 +14,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
        sim --disasters --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --procedures --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --rules --seeds 0..3
-       sim --reads --seeds 0..6
+       sim --reads --seeds 0..7
        sim --backups --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --locks --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --memory --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
@@ -199,7 +199,7 @@ const SIMULATIONS: [Simulation; 10] = [
 /// The exhaustive models, each with the mutants that it must detect in addition to a simulation.
 const MODELS: [(Simulation, std::ops::Range<u64>); 2] = [
     (("--rules", sim::rules::SHARED_MUTANTS, sim::rules::run), 0..2),
-    (("--reads", sim::rules::reads::SHARED_MUTANTS, sim::rules::reads::run), 0..6),
+    (("--reads", sim::rules::reads::SHARED_MUTANTS, sim::rules::reads::run), 0..7),
 ];
 
 /// Returns the first seed that detects the mutant (deliberate bug) `name`, and the error it

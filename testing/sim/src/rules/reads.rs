@@ -55,7 +55,7 @@ struct Reads {
     event: Option<Event>,
 }
 
-/// Checks the cluster with this `number`, of which there are six.
+/// Checks the cluster with this `number`, of which there are seven.
 ///
 /// # Errors
 /// Returns the violated property, and the shortest series of actions that violates it.
@@ -66,10 +66,11 @@ pub fn run(number: u64, _verbose: bool) -> Result<Report, String> {
     super::check(match number {
         0 => Reads { event: Some(Event::LoseVote), ..base },
         1 => Reads { event: Some(Event::RemoveVoter), ..base },
-        2 => Reads { event: Some(Event::Write), reads: 2, ..base },
-        3 => Reads { event: Some(Event::ReplaceVoter), has_learner: true, ..base },
-        4 => Reads { event: Some(Event::PromoteLearner), has_learner: true, ..base },
-        5 => Reads { voters: 5, ..base },
+        2 => Reads { event: Some(Event::Write), ..base },
+        3 => Reads { reads: 2, ..base },
+        4 => Reads { event: Some(Event::ReplaceVoter), has_learner: true, ..base },
+        5 => Reads { event: Some(Event::PromoteLearner), has_learner: true, ..base },
+        6 => Reads { voters: 5, ..base },
         _ => return Ok(Report::new()),
     })
 }
@@ -309,6 +310,12 @@ impl Model for Reads {
             Action::Read(id) => next.read(id),
             Action::Deliver(channel) => next.deliver(channel),
             Action::Event(event) => self.apply_event(&mut next, event),
+        }
+
+        // The clusters with a learner have too many states unless the two leaders are partitioned.
+        if self.has_learner && next.has_campaigned {
+            next.channels.remove(&Channel::Link { from: SUCCESSOR, to: FIRST_LEADER });
+            next.channels.remove(&Channel::Link { from: FIRST_LEADER, to: SUCCESSOR });
         }
         Some(next)
     }
