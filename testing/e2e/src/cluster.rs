@@ -4,6 +4,7 @@
 //! added and removed. Each member is identified by an index and keeps its name, addresses and data
 //! directory across restarts, although its binary may change.
 
+use crate::forwarder::{Delay, Forwarder};
 use crate::process::{Launch, Server, StartFailure, free_port};
 use crate::request;
 use crate::wire::Wire;
@@ -169,6 +170,31 @@ impl TestCluster {
         let (launches, servers) =
             start_on_free_ports(&data, || plan_with(binaries, &data, &configure));
         TestCluster { launches, running: servers.into_iter().map(Some).collect() }
+    }
+
+    /// Like [`TestCluster::bootstrap`], but peers reach each member through a proxy with a `delay`.
+    pub fn bootstrap_behind_proxies(
+        binaries: &[PathBuf],
+        dir: &Path,
+        flags: &[&str],
+        delay: Delay,
+    ) -> (TestCluster, Vec<Forwarder>) {
+        let mut launches = plan_with(binaries, dir, |_, launch| launch.with_flags(flags));
+
+        let mut proxies = Vec::new();
+        let mut members = Vec::new();
+        for (number, launch) in (1..).zip(&mut launches) {
+            let proxy = Forwarder::start(&format!("{}:{}", launch.host, launch.peer_port));
+            proxy.set_delay(delay);
+            launch.flags.push(format!("--initial-advertise-peer-urls={}", proxy.url()));
+            members.push(format!("m{number}={}", proxy.url()));
+            proxies.push(proxy);
+        }
+
+        for launch in &mut launches {
+            launch.flags.push(format!("--initial-cluster={}", members.join(",")));
+        }
+        (TestCluster::from_launches(launches), proxies)
     }
 
     /// Starts members from complete launch configurations, without adding any flags.

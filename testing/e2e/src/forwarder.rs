@@ -1,9 +1,11 @@
 //! A TCP proxy that can simulate an outage by closing existing connections and immediately closing
-//! new ones.
+//! new ones, or a slow link by delaying data.
 
+use crate::rng::Rng;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 /// A TCP proxy that forwards all connections to one address.
 #[derive(Debug)]
@@ -20,7 +22,11 @@ struct State {
     streams: Vec<TcpStream>,
     /// See [`Forwarder::drop_response_to`].
     last_request: Option<Vec<u8>>,
+    delay: Option<Delay>,
 }
+
+/// Draws the time for which the next chunk of a connection is held back.
+pub type Delay = fn(&mut Rng) -> Duration;
 
 fn with<T>(state: &Mutex<State>, change: impl FnOnce(&mut State) -> T) -> T {
     change(&mut state.lock().unwrap_or_else(PoisonError::into_inner))
@@ -55,8 +61,18 @@ impl Forwarder {
 
     /// Closes all connections, and closes new ones immediately until `open` is called.
     pub fn cut(&self) {
+        with(&self.state, |state| state.cut = true);
+        self.reset();
+    }
+
+    /// Delays the data of each later connection, in both directions.
+    pub fn set_delay(&self, delay: Delay) {
+        with(&self.state, |state| state.delay = Some(delay));
+    }
+
+    /// Closes the current connections.
+    pub fn reset(&self) {
         with(&self.state, |state| {
-            state.cut = true;
             for stream in state.streams.drain(..) {
                 // Ignore the error, because the connection may already be closed.
                 drop(stream.shutdown(Shutdown::Both));
@@ -95,16 +111,33 @@ fn forward(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> 
     if let Some(request) = with(state, |state| state.last_request.clone()) {
         return forward_until(client, server, request);
     }
+    let delay = with(state, |state| state.delay);
     if !is_cut {
         for (mut from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
             std::thread::spawn(move || {
                 // Close both directions when either ends, because no test client half-closes its
                 // connection.
-                drop(io::copy(&mut from, &mut to));
+                let _ = match delay {
+                    Some(delay) => copy_late(&mut from, &mut to, delay),
+                    None => io::copy(&mut from, &mut to).map(drop),
+                };
                 drop(to.shutdown(Shutdown::Both));
                 drop(from.shutdown(Shutdown::Both));
             });
         }
+    }
+    Ok(())
+}
+
+fn copy_late(from: &mut TcpStream, to: &mut TcpStream, delay: Delay) -> io::Result<()> {
+    let seed = from.local_addr()?.port() ^ from.peer_addr()?.port();
+    let mut rng = Rng::new(seed.into());
+    to.set_nodelay(true)?;
+
+    let mut buffer = vec![0; 256 << 10];
+    while let len @ 1.. = from.read(&mut buffer)? {
+        std::thread::sleep(delay(&mut rng));
+        to.write_all(&buffer[..len])?;
     }
     Ok(())
 }

@@ -17,6 +17,8 @@ const ELECTION_BOUND: Duration = Duration::from_secs(15);
 /// Logged when a member starts an election on its own. The target of a leadership transfer skips
 /// pre-vote and does not log it.
 const PRE_CANDIDATE_LOG: &str = "became pre-candidate at term";
+/// Logged when a member starts an election before its timeout.
+const EARLY_ELECTION_LOG: &str = "lost all connections to leader";
 
 /// Returns how many pre-vote campaigns the running members other than `except` have started.
 fn pre_vote_count(cluster: &TestCluster, except: usize) -> usize {
@@ -114,6 +116,46 @@ async fn a_leader_that_is_killed_is_replaced() {
     println!("{summary:?}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_dead_leader_is_replaced_before_the_election_timeout() {
+    let dir = TempDir::for_cluster("early-election");
+    let binaries = vec![oxetcd_binary(); 3];
+    let (mut cluster, proxies) =
+        TestCluster::bootstrap_behind_proxies(&binaries, dir.path(), &[], |_| Duration::ZERO);
+
+    // From here on, only member 0 has a timer that can expire during the test.
+    for follower in [1, 2] {
+        cluster.stop(follower);
+        let flags = ["--election-timeout=50000", "--initial-election-tick-advance=false"];
+        cluster.launch(follower).flags.extend(flags.map(String::from));
+        cluster.start(follower);
+    }
+    cluster.ensure_leader(0).await;
+
+    // The leader has four streams with each follower, and so do the followers with each other.
+    let streams_opened = |n| cluster.server(n).log().matches("established TCP streaming").count();
+    let all_opened = async |count| [1, 2].into_iter().all(|n| streams_opened(n) >= count);
+    cluster.wait_until("all streams", async || all_opened(8).await).await;
+
+    let before = [1, 2].map(streams_opened);
+    for proxy in &proxies {
+        proxy.reset();
+    }
+    let all_reopened = async || [1, 2].into_iter().all(|n| streams_opened(n) >= before[n - 1] + 8);
+    cluster.wait_until("new streams", all_reopened).await;
+    assert!(!cluster.server(2).log().contains(EARLY_ELECTION_LOG), "{}", cluster.logs());
+
+    // A read at the leader makes it send heartbeats, which show that it is not Go etcd.
+    let _: pb::RangeResponse =
+        cluster.retrying(0).unary(request::RANGE, &request::get("k")).await.expect("get failed");
+    cluster.assert_consistent().await;
+
+    cluster.kill(0);
+    let wire = Wire::lazy(&cluster.url(1), ELECTION_BOUND);
+    let result = wire.unary(request::PUT, &request::put("k", "v")).await;
+    let _: pb::PutResponse = result.unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
+}
+
 /// Go etcd would fail these writes after 7 s. Go members must tolerate the term that oxetcd sets in
 /// forwarded proposals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,6 +165,7 @@ async fn writes_sent_to_a_dead_leader_are_applied_exactly_once() {
     for peer in [Some(oxetcd_binary()), go_etcd("3.7")].into_iter().flatten() {
         let dir = TempDir::for_cluster("retry");
         let flags = ["--election-timeout=500", "--heartbeat-interval=50"];
+        let is_go = peer != oxetcd_binary();
         let mut cluster =
             TestCluster::bootstrap(&[peer.clone(), oxetcd_binary(), peer], dir.path(), &flags);
         cluster.ensure_leader(0).await;
@@ -135,6 +178,9 @@ async fn writes_sent_to_a_dead_leader_are_applied_exactly_once() {
         for result in puts.join_all().await {
             let _: pb::PutResponse = result.unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
         }
+        let was_early = cluster.server(1).log().contains(EARLY_ELECTION_LOG);
+        assert!(!(is_go && was_early), "a Go leader's leases rely on the election timeout");
+
         cluster.start(0);
         cluster.assert_consistent().await;
         let read: pb::RangeResponse = cluster

@@ -268,6 +268,43 @@ fn cluster_with_one_go_3_5_member_is_linearizable() {
     mixed("2 oxetcd, 1 Go etcd 3.5", "3.5", 2, 10..10 + rounds() / 10);
 }
 
+/// Usually a few milliseconds, and sometimes more than an election timeout.
+fn erratic_delay(rng: &mut Rng) -> Duration {
+    let max_ms = if rng.below(100) == 0 { 1200 } else { 10 };
+    Duration::from_millis(rng.below(max_ms))
+}
+
+/// Read indexes and votes arrive late, at members that may have changed their leader meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mixed_clusters_are_linearizable_with_delayed_messages() {
+    oxetcd_e2e::long_test!();
+    let Some(go) = go_etcd("3.7") else { return };
+    let seed = env_count("OXETCD_SEED", 1);
+
+    // In the last cluster, the oxetcd members can elect a leader early.
+    for (ours, members) in [(1, 3), (2, 3), (4, 5)] {
+        let mut binaries = vec![oxetcd_binary(); ours];
+        binaries.resize(members, go.clone());
+
+        let dir = TempDir::for_cluster("delayed");
+        let (cluster, _proxies) =
+            TestCluster::bootstrap_behind_proxies(&binaries, dir.path(), &FLAGS, erratic_delay);
+        let workload = WorkloadConfig { seed, ..WorkloadConfig::default() };
+        let load = Recorder::start(workload, cluster.urls());
+        let mut trial = Trial { cluster, net: None, rng: Rng::new(seed), load };
+
+        for round in 0..rounds().div_ceil(5) {
+            let fault = if round % 2 == 0 { Fault::PauseLeader } else { Fault::KillLeader };
+            let leader = trial.cluster.leader().await;
+            trial.round(fault, leader).await;
+        }
+
+        let record = trial.load.finish().await;
+        let summary = verify_history(&trial.cluster, &record).await;
+        println!("{ours} oxetcd of {members}: {summary:?}");
+    }
+}
+
 /// Partitions the leader and one follower from the other three members. The minority must not serve
 /// writes or linearizable reads.
 #[test]
