@@ -22,16 +22,16 @@ use tokio::task::JoinSet;
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// Number of items in a watch stream's outbox from which its delivery is behind. A watcher that reads
-/// history has fewer, because each of its items holds up to a thousand revisions.
+/// Number of items in a watch stream's outbox from which its delivery is behind.
 const BACKLOG_ITEMS: usize = 64;
 
 thread_local! {
     static HAS_SENT_BACKLOG: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns whether this thread has, since the last call, sent responses of a watch stream that is
-/// behind. A stream whose client does not read sends nothing, so it does not count.
+/// Returns whether this thread has, since the last call, sent live events of a watch stream that is
+/// behind. History and other responses do not count, because fewer writes would not reduce them. A
+/// stream whose client does not read sends nothing.
 pub fn take_watch_backlog_progress() -> bool {
     HAS_SENT_BACKLOG.take()
 }
@@ -148,6 +148,7 @@ impl BurstResponses {
 
         let burst = Burst {
             header: self.burst.header,
+            is_live: self.burst.is_live,
             events: self.burst.events.clone(),
             watch_ids: self.watch_ids()[..count].to_vec(),
         };
@@ -269,6 +270,10 @@ impl Stream for WatchResponseStream {
                 return Poll::Ready(Some(Err(err)));
             }
             if let Some(batch) = this.next_batch() {
+                if batch.burst.is_live && this.outbox.len() >= BACKLOG_ITEMS {
+                    HAS_SENT_BACKLOG.set(true);
+                }
+
                 let count = batch.watch_ids().len();
                 break (ResponseBatch::Burst(batch), count);
             }
@@ -305,10 +310,6 @@ impl Stream for WatchResponseStream {
                 }
             }
         };
-
-        if this.outbox.len() >= BACKLOG_ITEMS {
-            HAS_SENT_BACKLOG.set(true);
-        }
 
         this.sending = count;
         Poll::Ready(Some(Ok(responses)))
@@ -425,16 +426,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn backlog_counts_only_while_the_client_reads_it() {
+    async fn backlog_counts_only_while_the_client_reads_live_events() {
         let (responses, incoming) = mpsc::channel(2 * BACKLOG_ITEMS);
         let (_failed, failure) = oneshot::channel();
         let mut stream = new_stream(incoming, Arc::default(), failure);
+
+        let (live, _) = make_burst(10);
+        let history = Burst { is_live: false, ..live.clone() };
+        responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
+        responses.send(WatchOutput::Burst(history)).await.unwrap();
         for _ in 0..=BACKLOG_ITEMS {
-            responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
+            responses.send(WatchOutput::Burst(live.clone())).await.unwrap();
         }
         assert!(!take_watch_backlog_progress());
 
-        for is_behind in [true, false] {
+        for is_behind in [false, false, true, false] {
             assert!(stream.next().await.unwrap().is_ok());
             assert_eq!(take_watch_backlog_progress(), is_behind);
         }

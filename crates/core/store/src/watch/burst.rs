@@ -132,6 +132,8 @@ pub struct Burst {
     /// IDs of the watchers that receive the events. Never empty.
     pub watch_ids: Vec<i64>,
     pub events: Arc<Events>,
+    /// Whether the events come straight from a write, and not from a history read.
+    pub is_live: bool,
 }
 
 impl Burst {

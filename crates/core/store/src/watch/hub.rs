@@ -635,7 +635,12 @@ impl Hub {
                 }
                 _ => {
                     state.enqueue(events.bytes());
-                    let next = Burst { header, watch_ids: vec![id], events: events.clone() };
+                    let next = Burst {
+                        header,
+                        watch_ids: vec![id],
+                        events: events.clone(),
+                        is_live: true,
+                    };
                     if let Some(finished) = burst {
                         out.push(Effect::SendBurst { stream, burst: finished });
                     }
@@ -865,7 +870,7 @@ impl Hub {
             }
             _ => {
                 state.enqueue(events.list_bytes() + data_bytes);
-                let burst = Burst { header, watch_ids: vec![id], events };
+                let burst = Burst { header, watch_ids: vec![id], events, is_live: false };
                 out.push(Effect::SendBurst { stream, burst });
             }
         }
