@@ -417,7 +417,8 @@ impl World {
         let written = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
         let pending: u64 = self.pending.iter().map(|pending| pending.op.log_bytes()).sum();
 
-        !has_next && written + pending + bytes + RESERVED_BYTES > SEGMENT_BYTES
+        let allocated = SEGMENT_BYTES.min(content.len() as u64);
+        !has_next && written + pending + bytes + RESERVED_BYTES > allocated
     }
 
     /// Runs the pending backend job, or reports a completed job to the member.

@@ -30,8 +30,8 @@ const ZEROS_AHEAD: u64 = 128 << 10;
 const SMALL_WRITE: u64 = 8 << 10;
 /// A growing segment is preallocated in steps of 1/N of its full size.
 const GROWTH_STEPS: u64 = 32;
-/// Number of those steps with which it starts.
-const INITIAL_STEPS: u64 = 4;
+/// Minimum number of those steps that are allocated ahead of the records.
+const HEADROOM_STEPS: u64 = 4;
 /// On a disk with space for fewer segments than this, the WAL takes its whole share at once, because
 /// the backend could otherwise leave it none.
 const AMPLE_SEGMENTS: u64 = 8;
@@ -379,7 +379,9 @@ impl Wal {
     /// entry does not fit.
     pub fn append_capacity(&self, available: u64) -> u64 {
         let segment = self.options.segment_bytes;
-        let growth = available.min(segment - self.allocated);
+
+        // Space that is not allocated yet cannot be promised if the backend may need it too.
+        let growth = if available >= segment { segment - self.allocated } else { 0 };
         let remaining = (self.allocated + growth).saturating_sub(self.offset);
 
         let further_segments = u64::from(self.next.is_some()) + (available - growth) / segment;
@@ -862,13 +864,13 @@ fn is_ample(options: WalOptions, free_bytes: u64) -> bool {
     free_bytes / AMPLE_SEGMENTS >= options.segment_bytes
 }
 
-/// Returns the size of a growing segment that holds `written` bytes. A third of it stays free, for
-/// the deletes and compactions that must work if the disk suddenly fills up.
+/// Returns the size of a growing segment that holds `written` bytes. At least a third stays
+/// free, for the deletes and compactions that must work if the disk suddenly fills up.
 fn size_with_headroom(options: WalOptions, written: u64) -> u64 {
     // Readers take a file that ends inside a frame header for a torn one.
     let step = options.segment_bytes.div_ceil(GROWTH_STEPS).next_multiple_of(8);
 
-    let steps = (written + written / 2).div_ceil(step).max(INITIAL_STEPS);
+    let steps = (written + written / 2).div_ceil(step).max(written / step + HEADROOM_STEPS);
     options.segment_bytes.min(steps * step)
 }
 

@@ -852,7 +852,7 @@ fn small_segment_grows_and_is_closed_at_the_full_size() {
     assert_eq!(wal.tail_bytes(), 8000);
 
     // The first entry passes the preallocated end.
-    for (index, size, allocated) in [(1, 9000, 14_000), (2, 100, 14_000), (3, 50_000, 64_000)] {
+    for (index, size, allocated) in [(1, 9000, 16_000), (2, 100, 16_000), (3, 50_000, 64_000)] {
         wal.append(&HardState::default(), &[entry(1, index, size)]).unwrap();
         wal.sync().unwrap();
         wal.grow(u64::MAX).unwrap();
@@ -877,7 +877,7 @@ fn small_segment_reopens_on_a_full_disk_and_takes_its_share_of_a_small_one() {
     wal.append(&HardState::default(), &[entry(1, 1, 6000)]).unwrap();
     wal.sync().unwrap();
     assert!(wal.grow(0).unwrap_err().is_disk_full());
-    assert!((1000..2000).contains(&wal.append_capacity(0)));
+    assert!((1000..2000).contains(&wal.append_capacity(30_000)));
 
     sim.inject(Fault::Full(200_000));
     wal.grow(200_000).unwrap();

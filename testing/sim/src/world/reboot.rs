@@ -258,6 +258,7 @@ impl World {
             wal_dir: None,
             wal: wal::WalOptions {
                 segment_bytes: SEGMENT_BYTES,
+                starts_small: true,
                 sync_tag: Some(0x7379_6e63),
                 ..wal::WalOptions::default()
             },

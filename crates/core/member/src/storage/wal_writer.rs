@@ -406,12 +406,11 @@ impl WalWriter {
     /// The next segment is preallocated once the current one is half full. If that fails, enough
     /// remains to last until a backend flush releases older segments.
     fn has_space(&mut self) -> bool {
-        let Some((left, segment_bytes)) = self.wal.tail_space() else { return true };
+        let Some((left, allocated)) = self.wal.tail_space() else { return true };
 
-        let is_nearly_full = left < segment_bytes / CLEANUP_RESERVE_DIVISOR;
-        let is_half_full = left < segment_bytes / 2;
-        let is_due = is_half_full || self.wal.is_growing();
-        if is_nearly_full || (is_due && !self.preallocation_failed) {
+        let is_nearly_full = left < allocated / CLEANUP_RESERVE_DIVISOR;
+        let is_half_full = left < allocated / 2;
+        if self.wal.is_growing() || is_nearly_full || (is_half_full && !self.preallocation_failed) {
             let prepared = self.preallocate();
             if prepared.is_ok() {
                 return true;
@@ -432,7 +431,9 @@ impl WalWriter {
 
         // Ignore the reported free space if preallocation failed, because it can fail even when
         // bytes are free.
-        let available = if self.result.has_space { self.free_disk_bytes } else { 0 };
+        let cannot_grow = self.wal.is_growing() && self.preallocation_failed;
+        let available =
+            if self.result.has_space && !cannot_grow { self.free_disk_bytes } else { 0 };
         let reserve = self.wal.tail_bytes() / INTERNAL_RESERVE_DIVISOR;
         self.wal.append_capacity(available).saturating_sub(reserve)
     }
