@@ -2,7 +2,7 @@
 //! (`docs/decisions/0031-fast-failover.md`).
 //!
 //! A disconnected follower forgets the leader and starts an ordinary pre-vote. Voters that still
-//! hear the leader ignore that, so a wrong report costs nothing unless a quorum has one.
+//! hear the leader ignore that, so a wrong report changes no term unless a quorum has one.
 //!
 //! All followers notice at about the same time, so they would split the vote. They therefore agree
 //! on an order, and each grants its pre-vote only to the best candidate that it has seen, which may
@@ -23,9 +23,12 @@ struct Rank {
     id: MemberId,
 }
 
-/// The state of an early election. A message from the leader or a new term ends it.
+/// The state of an early election. A message from the leader, a new term or the election timeout
+/// clears it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Failover {
+    pub lost_leader: MemberId,
+    /// Ticks for which candidates are still ordered, and repeat their requests.
     ticks_left: usize,
     /// The best candidate so far.
     best: Option<Rank>,
@@ -52,20 +55,19 @@ impl Raft {
             return;
         }
 
-        self.failover = Some(Failover { ticks_left: self.config.election_tick / 2, best: None });
+        let ticks_left = self.config.election_tick / 2;
+        self.failover = Some(Failover { lost_leader: peer, ticks_left, best: None });
         self.campaign_early();
     }
 
-    /// Repeats the pre-vote, or ends the early election when its time is up.
+    /// Repeats the pre-vote of an early election, unless its time is up.
     pub fn tick_failover(&mut self) {
         let Some(failover) = &mut self.failover else { return };
-        if failover.ticks_left == 0 {
-            self.failover = None;
-            return;
-        }
 
-        failover.ticks_left -= 1;
-        self.campaign_early();
+        failover.ticks_left = failover.ticks_left.saturating_sub(1);
+        if failover.ticks_left > 0 {
+            self.campaign_early();
+        }
     }
 
     /// Starts or repeats this node's pre-vote, unless it has seen a better candidate.
@@ -98,7 +100,8 @@ impl Raft {
     /// Returns whether the request may be handled.
     pub fn admit_pre_vote(&mut self, request: &Message) -> bool {
         let Some(failover) = &mut self.failover else { return true };
-        if request.term <= self.term || failpoint::mutant!("failoverUnordered") {
+        let is_ordered = failover.ticks_left > 0 && request.term > self.term;
+        if !is_ordered || failpoint::mutant!("failoverUnordered") {
             return true;
         }
 

@@ -402,6 +402,12 @@ impl RawNode {
         self.raft.leader
     }
 
+    /// Like [`RawNode::leader`], but still names a [disconnected](RawNode::report_disconnected) leader
+    /// until the term changes or the election timeout expires, as etcd-io/raft would.
+    pub fn last_known_leader(&self) -> MemberId {
+        self.raft.failover.map_or(self.raft.leader, |failover| failover.lost_leader)
+    }
+
     /// Returns a summary of this node's state.
     pub fn basic_status(&self) -> BasicStatus {
         BasicStatus {

@@ -439,7 +439,8 @@ impl Core {
         self.recorder.publish_status(&self.member, &self.shared.stats);
         self.shared.status.set_wait(self.member.wait());
         self.shared.status.set_stall(self.member.stall());
-        self.shared.status.set_leader(self.member.leader());
+        // Requests that require a leader must outlast a brief loss of its connections.
+        self.shared.status.set_leader(self.member.raft().last_known_leader());
 
         // Peers lower their vote floors to this position, so it must not lag.
         self.shared.peer_status.lock().last = self.member.raft().last_position();

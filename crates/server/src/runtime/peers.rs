@@ -433,10 +433,13 @@ impl LocalMember for PeerHandler {
     }
 
     fn report_disconnected(&self, id: MemberId) {
-        // An append that arrived after this report would make the dead leader seem alive.
-        self.run_in_order(move |handler| {
+        let report = move |handler: &PeerHandler| {
             handler.inputs.send(PeerEvent::Disconnected(id));
-        });
+        };
+
+        // An append that arrived after this report would make the dead leader seem alive.
+        let must_queue = self.validating.load(Ordering::SeqCst) > 0;
+        if must_queue { self.run_in_order(report) } else { report(self) }
     }
 
     fn report_snapshot(&self, id: MemberId, arrived: bool) {

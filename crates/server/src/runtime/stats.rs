@@ -169,7 +169,8 @@ impl MetricsRecorder {
         self.record_member_stats(&stats);
         self.count_compactions(&stats, member.applied().compaction_hashes());
 
-        let status = member.raft().basic_status();
+        let leader = member.raft().last_known_leader();
+        let status = raft::BasicStatus { leader, ..member.raft().basic_status() };
         if status.leader != MemberId::NONE && status.leader != self.leader {
             metrics::LEADER_CHANGES.inc();
         }

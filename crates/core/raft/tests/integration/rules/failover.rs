@@ -46,9 +46,11 @@ fn candidate_that_cannot_win_does_not_delay_the_usual_election() {
     ticks(&mut raw, ELECTION_TICK - 2);
     process_ready(&mut raw);
     assert_eq!(ask(&mut raw, 2, 2), [MessageType::MsgPreVoteResp]);
+    assert_eq!(raw.last_known_leader(), MemberId(LEADER));
 
     raw.tick();
     assert_eq!(raw.basic_status().role, Role::PreCandidate);
+    assert_eq!(raw.last_known_leader(), MemberId::NONE);
 }
 
 #[test]
