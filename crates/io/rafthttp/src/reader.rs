@@ -210,7 +210,8 @@ async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String>
         }
         transfer.add(unfinished_bytes);
 
-        if unfinished_bytes == 0 {
+        let has_decoded_frame = unfinished_bytes == 0;
+        if has_decoded_frame {
             link.shared.local.flush_received();
         }
     }

@@ -84,13 +84,13 @@ impl Core {
         let lifecycle = &shared.lifecycle;
         let core = Arc::new(Mutex::new(self));
 
-        shared.idle_core.attach(&core);
+        let attachment = shared.idle_core.attach(&core);
         shared.status.watchdog.attach();
         if let Err(e) = Core::event_loop(&core, &mut wal) {
             lifecycle.fail(e);
         }
         shared.status.watchdog.detach();
-        shared.idle_core.detach();
+        drop(attachment);
 
         let mut core = Arc::into_inner(core).expect("no other thread has access").into_inner();
         let backup = core.backup.take();
@@ -221,8 +221,11 @@ impl Core {
     fn step_once(&mut self, wal: Option<&WalQueue>) -> Result<(), Fatal> {
         let started = Instant::now();
         let now = self.handle_inputs()?;
-        self.step(now)?;
+        if self.has_failed() {
+            return Ok(());
+        }
 
+        self.step(now)?;
         if let Some(wal) = wal {
             wal.push(std::mem::take(&mut self.wal_tasks))?;
         }

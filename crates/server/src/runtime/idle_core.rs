@@ -23,14 +23,20 @@ const BUSY_FROM: Duration = Duration::from_millis(25);
 #[derive(Default)]
 pub struct IdleCore(Mutex<Weak<Mutex<Core>>>);
 
-impl IdleCore {
-    pub fn attach(&self, core: &Arc<Mutex<Core>>) {
-        *self.0.lock() = Arc::downgrade(core);
-    }
+/// Ends the access when it is dropped, after waiting for a thread that is using the core.
+pub struct Attachment<'a>(&'a IdleCore);
 
-    /// Ends the access. Waits for a thread that is using the core.
-    pub fn detach(&self) {
-        *self.0.lock() = Weak::new();
+impl Drop for Attachment<'_> {
+    fn drop(&mut self) {
+        let Attachment(IdleCore(access)) = self;
+        *access.lock() = Weak::new();
+    }
+}
+
+impl IdleCore {
+    pub fn attach(&self, core: &Arc<Mutex<Core>>) -> Attachment<'_> {
+        *self.0.lock() = Arc::downgrade(core);
+        Attachment(self)
     }
 
     /// Handles the queued inputs on this thread if the core is idle. Never waits for the core. If it
