@@ -19,13 +19,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 /// The mutants that only this model detects.
-pub const MUTANTS: &[&str] = &["readIgnoresOutgoingVoters", "forgottenTermIgnored"];
+pub const MUTANTS: &[&str] =
+    &["readIgnoresOutgoingVoters", "oldReadIndexAccepted", "forgottenTermIgnored"];
 /// The mutants that this model must detect in addition to the cluster simulation.
 pub const SHARED_MUTANTS: &[&str] = &[
     "requesterConfirmsAllReads",
     "nonVoterConfirmsOwnRead",
     "leaderConfirmsOwnReadTwice",
-    "oldReadIndexAccepted",
     "readBeforeFirstCommit",
 ];
 
