@@ -37,15 +37,21 @@ pub(crate) struct Failover {
 impl Raft {
     /// See [`crate::RawNode::report_disconnected`].
     pub fn handle_disconnected(&mut self, peer: MemberId) {
-        let is_leader = peer == self.leader || failpoint::mutant!("failoverOnAnyDisconnect");
+        let mut is_leader = peer == self.leader;
+        if failpoint::mutant!("failoverOnAnyDisconnect") {
+            is_leader = true;
+        }
         let is_voter = self.tracker.config.voters.contains(self.id);
         if self.role != Role::Follower || !is_leader || !is_voter {
             return;
         }
 
         // Without both settings, a single follower could depose a leader that the others hear.
-        let is_leader_protected = self.config.pre_vote && self.config.check_quorum;
-        if !is_leader_protected && !failpoint::mutant!("failoverWithoutPreVote") {
+        let mut is_leader_protected = self.config.pre_vote && self.config.check_quorum;
+        if failpoint::mutant!("failoverWithoutPreVote") {
+            is_leader_protected = true;
+        }
+        if !is_leader_protected {
             return;
         }
 
@@ -100,8 +106,11 @@ impl Raft {
     /// Returns whether the request may be handled.
     pub fn admit_pre_vote(&mut self, request: &Message) -> bool {
         let Some(failover) = &mut self.failover else { return true };
-        let is_ordered = failover.ticks_left > 0 && request.term > self.term;
-        if !is_ordered || failpoint::mutant!("failoverUnordered") {
+        let mut is_ordered = failover.ticks_left > 0 && request.term > self.term;
+        if failpoint::mutant!("failoverUnordered") {
+            is_ordered = false;
+        }
+        if !is_ordered {
             return true;
         }
 

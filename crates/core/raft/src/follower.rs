@@ -56,7 +56,11 @@ impl Raft {
 
     /// Returns whether this node can vouch that it has taken no part in a later term.
     fn can_confirm_leader(&self) -> bool {
-        self.term >= self.forgotten_term || failpoint::mutant!("forgottenTermIgnored")
+        if failpoint::mutant!("forgottenTermIgnored") {
+            return true;
+        }
+
+        self.term >= self.forgotten_term
     }
 
     fn forward_proposal(&mut self, m: Message) -> Result<(), Error> {

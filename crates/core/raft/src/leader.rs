@@ -197,9 +197,11 @@ impl Raft {
             return false;
         }
 
-        if self.config.read_only == ReadOnlyOption::LeaseBased
-            || failpoint::mutant!("readWithoutQuorum")
-        {
+        let mut skips_quorum = self.config.read_only == ReadOnlyOption::LeaseBased;
+        if failpoint::mutant!("readWithoutQuorum") {
+            skips_quorum = true;
+        }
+        if skips_quorum {
             self.respond_to_read(self.log.committed, m);
             return false;
         }

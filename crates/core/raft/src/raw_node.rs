@@ -169,9 +169,9 @@ impl RawNode {
         self.raft.vote_floor = floor;
     }
 
-    /// Declares that this node may have voted or acknowledged entries in `term` before it lost data.
-    /// It then confirms no reads for a leader of an earlier term, because it may have helped to
-    /// replace that leader. The term is not persisted.
+    /// Declares that this node may have voted or acknowledged entries in `term` before it lost
+    /// data. It then confirms no reads for a leader of an earlier term, because it may have helped
+    /// to replace that leader. The term is not persisted.
     pub fn set_forgotten_term(&mut self, term: Term) {
         self.raft.forgotten_term = term;
     }
@@ -200,7 +200,8 @@ impl RawNode {
         let _infallible = self.raft.step(message);
     }
 
-    /// Reports that all connections to and from peer `id` have closed, and that a new one has failed.
+    /// Reports that all connections to and from peer `id` have closed, and that a new one has
+    /// failed.
     ///
     /// If the peer is this voter's leader, the node starts a pre-vote without waiting for its
     /// election timeout. It can win only if a quorum has lost the leader. Has no effect unless
@@ -402,8 +403,8 @@ impl RawNode {
         self.raft.leader
     }
 
-    /// Like [`RawNode::leader`], but still names a [disconnected](RawNode::report_disconnected) leader
-    /// until the term changes or the election timeout expires, as etcd-io/raft would.
+    /// Like [`RawNode::leader`], but still names a [disconnected](RawNode::report_disconnected)
+    /// leader until the term changes or the election timeout expires, as etcd-io/raft would.
     pub fn last_known_leader(&self) -> MemberId {
         self.raft.failover.map_or(self.raft.leader, |failover| failover.lost_leader)
     }

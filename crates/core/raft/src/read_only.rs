@@ -69,10 +69,12 @@ impl ReadOnly {
 
         let mut requester =
             if voters.contains(request.from) { request.from } else { MemberId::NONE };
-        if (failpoint::mutant!("nonVoterConfirmsOwnRead") && requester == MemberId::NONE)
-            || (failpoint::mutant!("leaderConfirmsOwnReadTwice") && requester == leader)
-        {
-            requester = voters.ids().into_iter().find(|id| *id != leader).unwrap_or(leader);
+        let other_voter = || voters.ids().into_iter().find(|id| *id != leader).unwrap_or(leader);
+        if failpoint::mutant!("nonVoterConfirmsOwnRead") {
+            requester = if requester == MemberId::NONE { other_voter() } else { requester };
+        }
+        if failpoint::mutant!("leaderConfirmsOwnReadTwice") {
+            requester = if requester == leader { other_voter() } else { requester };
         }
 
         let read = Read { number: self.newest, index, request };

@@ -72,19 +72,19 @@ impl Raft {
     pub fn step(&mut self, m: Message) -> Result<(), Error> {
         use MessageType as T;
 
-        let should_proceed = match m.term {
+        let mut should_proceed = match m.term {
             // Term 0 marks a local message or a request forwarded to the leader.
             Term(0) => true,
             term if term > self.term => self.handle_higher_term(&m),
-            _ if m.kind == T::MsgReadIndexResp && failpoint::mutant!("oldReadIndexAccepted") => {
-                true
-            }
             term if term < self.term => {
                 self.handle_lower_term(&m);
                 false
             }
             _ => true,
         };
+        if failpoint::mutant!("oldReadIndexAccepted") {
+            should_proceed |= m.kind == T::MsgReadIndexResp;
+        }
         if !should_proceed {
             return Ok(());
         }

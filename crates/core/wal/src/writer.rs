@@ -32,8 +32,8 @@ const SMALL_WRITE: u64 = 8 << 10;
 const GROWTH_STEPS: u64 = 32;
 /// Minimum number of those steps that are allocated ahead of the records.
 const HEADROOM_STEPS: u64 = 4;
-/// On a disk with space for fewer segments than this, the WAL takes its whole share at once, because
-/// the backend could otherwise leave it none.
+/// On a disk with space for fewer segments than this, the WAL takes its whole share at once,
+/// because the backend could otherwise leave it none.
 const AMPLE_SEGMENTS: u64 = 8;
 /// Maximum size of a WAL record excluding the entry's payload, in bytes.
 pub const RECORD_OVERHEAD_BYTES: usize = 64;

@@ -870,7 +870,7 @@ fn small_segment_grows_and_is_closed_at_the_full_size() {
 #[test]
 fn small_segment_reopens_on_a_full_disk_and_takes_its_share_of_a_small_one() {
     let (sim, disk) = sim(1);
-    drop(Wal::create(disk.clone(), Path::new(DIR), metadata(), GROWING).unwrap());
+    Wal::create(disk.clone(), Path::new(DIR), metadata(), GROWING).unwrap().close().unwrap();
 
     sim.inject(Fault::Full(0));
     let (mut wal, _) = Wal::open(disk, Path::new(DIR), &start(), GROWING).unwrap();

@@ -33,8 +33,9 @@ pub(crate) struct Link {
 #[derive(Default)]
 struct Streams {
     open: usize,
-    /// Whether a stream has opened since the last failed dial. Closed streams alone do not show that
-    /// the peer is gone, because a proxy or a firewall can reset all connections of a healthy one.
+    /// Whether a stream has opened since the last failed dial. Closed streams alone do not show
+    /// that the peer is gone, because a proxy or a firewall can reset all connections of a healthy
+    /// one.
     may_reopen: bool,
 }
 

@@ -79,8 +79,8 @@ pub trait LocalMember: Send + Sync + 'static {
     /// is full, in which case raft retransmits.
     fn receive(&self, message: Message) -> bool;
 
-    /// Follows the calls of [`LocalMember::receive`] for messages that arrived together, so that the
-    /// member can handle them in one step.
+    /// Follows the calls of [`LocalMember::receive`] for messages that arrived together, so that
+    /// the member can handle them in one step.
     fn flush_received(&self) {}
 
     /// Delivers a message received by POST, whose sender waits until raft has accepted it. An error

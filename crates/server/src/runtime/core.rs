@@ -335,8 +335,8 @@ impl Core {
     /// Returns until when the member may wait for a message: until its next timer, or not at all if
     /// peer events are queued.
     fn prepare_to_wait(&self) -> u64 {
-        // Let network threads serve linearizable reads directly only while the member is waiting for
-        // input. A core thread that is blocked on its disk must not appear to be serving.
+        // Let network threads serve linearizable reads directly only while the member is waiting
+        // for input. A core thread that is blocked on its disk must not appear to be serving.
         self.shared.status.set_can_read_locally(self.member.can_skip_read_index());
 
         let may_wait = self.peers.prepare_to_wait();

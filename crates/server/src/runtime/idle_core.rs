@@ -1,9 +1,9 @@
 //! Lets the thread that has an input for the member step it, while the core thread sleeps.
 //!
 //! On a quiet member, waking a thread costs more CPU time than the step that it then runs, and a
-//! write needs a step after each peer message, WAL sync and apply job. The threads that deliver those
-//! therefore run the step themselves. Each input still goes through its queue, so the order of inputs
-//! does not depend on which thread steps.
+//! write needs a step after each peer message, WAL sync and apply job. The threads that deliver
+//! those therefore run the step themselves. Each input still goes through its queue, so the order
+//! of inputs does not depend on which thread steps.
 //!
 //! A busy member does not do this, because it gains more from batches and from parallel stages.
 
@@ -39,8 +39,8 @@ impl IdleCore {
         Attachment(self)
     }
 
-    /// Handles the queued inputs on this thread if the core is idle. Never waits for the core. If it
-    /// returns `false`, the caller must wake the core thread.
+    /// Handles the queued inputs on this thread if the core is idle. Never waits for the core. If
+    /// it returns `false`, the caller must wake the core thread.
     pub fn try_step(&self) -> bool {
         let Some(access) = self.0.try_lock() else { return false };
         let Some(core) = access.upgrade() else { return false };

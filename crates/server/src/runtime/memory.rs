@@ -128,8 +128,8 @@ fn has_cap_ipc_lock() -> bool {
 ///
 /// A large range frees tens of MiB at once. Returning them takes milliseconds of CPU, and the next
 /// range would spend as long faulting them back in. Use this only for long-lived threads, because
-/// arenas are never destroyed. It does nothing unless memory is ample, or if the thread has called it
-/// before.
+/// arenas are never destroyed. It does nothing unless memory is ample, or if the thread has called
+/// it before.
 pub fn use_background_arena(plan: MemoryPlan) {
     thread_local! {
         static WAS_CALLED: Cell<bool> = const { Cell::new(false) };

@@ -73,8 +73,8 @@ pub struct PeerHandler {
     /// such as reports of unreachable peers, are rare and not counted.
     waiting: Arc<AtomicUsize>,
 
-    /// The thread that decodes and validates the entries of large raft messages. The messages in its
-    /// queue are included in `waiting`.
+    /// The thread that decodes and validates the entries of large raft messages. The messages in
+    /// its queue are included in `waiting`.
     validator: Arc<ThreadPool>,
     /// Number of raft messages that the validation thread has not yet passed to the core thread.
     /// While it is nonzero, small appends and proposals take that route too, to stay in order.

@@ -394,8 +394,8 @@ impl Wiring<'_> {
         Ok(())
     }
 
-    /// Starts the thread that measures the process's memory, and logs disk calls that hang. The core
-    /// thread cannot do that, because it may be the one that waits for the disk.
+    /// Starts the thread that measures the process's memory, and logs disk calls that hang. The
+    /// core thread cannot do that, because it may be the one that waits for the disk.
     fn start_monitor(&self) -> Result<(), Fatal> {
         let shared = self.shared.clone();
 

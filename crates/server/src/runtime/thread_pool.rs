@@ -44,8 +44,8 @@ impl ThreadPool {
         }
     }
 
-    /// Queues `job`, and starts a thread if all are busy. If not even one can be started, the member
-    /// stops, as a Go program would.
+    /// Queues `job`, and starts a thread if all are busy. If not even one can be started, the
+    /// member stops, as a Go program would.
     pub fn run(&self, job: impl FnOnce() + Send + 'static) {
         let mut counts = self.counts.lock();
         if counts.unfinished >= counts.threads && counts.threads < self.max_threads {

@@ -219,7 +219,7 @@ impl<T> Receiver<T> {
 
     /// Like [`Receiver::recv_timeout`], but leaves the message in the queue.
     pub fn wait_timeout(&self, timeout: Duration) {
-        drop(self.0.wait(Instant::now().checked_add(timeout)));
+        let _state = self.0.wait(Instant::now().checked_add(timeout));
     }
 
     /// Returns whether no message is queued.

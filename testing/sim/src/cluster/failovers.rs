@@ -118,8 +118,8 @@ impl World {
         }
     }
 
-    /// Kills the leader or refuses all its connections. Returns whether one election has replaced it
-    /// early.
+    /// Kills the leader or refuses all its connections. Returns whether one election has replaced
+    /// it early.
     fn lose_leader(&mut self) -> Result<bool, String> {
         let (leader, term, followers) = self.settle()?;
 

@@ -29,8 +29,8 @@ impl Confirmations {
     /// Checks that member `requester` may run a read that was requested at `sent_us`.
     ///
     /// # Errors
-    /// Fails unless a majority of `voters` consists of the requester, and of members that have since
-    /// sent it a read index or responded to a heartbeat.
+    /// Fails unless a majority of `voters` consists of the requester, and of members that have
+    /// since sent it a read index or responded to a heartbeat.
     pub fn check(
         &self,
         requester: u64,
