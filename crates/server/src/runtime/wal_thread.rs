@@ -4,6 +4,7 @@
 //! [is pipelined]: member::Member::is_pipelined
 
 use super::inbox::Inbox;
+use super::lifecycle::Phase;
 use super::pending_io::as_wal_writer;
 use super::shared::Shared;
 use super::threads::spawn;
@@ -145,5 +146,9 @@ fn run(
             }
         }
     }
-    Some(writer)
+
+    // A failed member does not join this thread. A returned writer would then keep its segments
+    // locked after the thread counts as exited, when a recovery needs them.
+    let has_failed = shared.lifecycle.phase() == Phase::Failed;
+    if has_failed { None } else { Some(writer) }
 }
