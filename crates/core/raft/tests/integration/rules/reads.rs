@@ -194,9 +194,7 @@ fn follower_forwards_read_and_receives_its_context() {
 
     let mut leader = leader();
     let request = Message { from: MemberId(3), to: MemberId(1), ..request };
-    let sent = of_kind(&step(&mut leader, request), MessageType::MsgHeartbeat).remove(0);
-    let response = Message { context: sent.context, ..heartbeat_resp(&leader, 2) };
-    let response = of_kind(&step(&mut leader, response), MessageType::MsgReadIndexResp).remove(0);
+    let response = of_kind(&step(&mut leader, request), MessageType::MsgReadIndexResp).remove(0);
     assert_eq!((response.to, response.index), (MemberId(3), LogIndex(1)));
 
     let response = Message { to: MemberId(1), from: MemberId(2), ..response };
