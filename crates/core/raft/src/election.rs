@@ -86,12 +86,10 @@ impl Raft {
         self.request_votes(campaign);
     }
 
-    /// Asks each voter that has not responded in this campaign.
+    /// Asks each voter, including this node.
     pub fn request_votes(&mut self, campaign: Campaign) {
         for to in self.tracker.config.voters.ids() {
-            if !self.tracker.has_voted(to) {
-                self.request_vote(campaign, to);
-            }
+            self.request_vote(campaign, to);
         }
     }
 

@@ -57,6 +57,8 @@ impl Raft {
 
         emit!(self.logs, Info, "{:x} lost all connections to leader {peer:x}", self.id);
         self.forget_leader();
+
+        // With lease-based reads, a follower must not forget its leader.
         if self.leader != MemberId::NONE {
             return;
         }
@@ -79,6 +81,8 @@ impl Raft {
     /// Starts or repeats this node's pre-vote, unless it has seen a better candidate.
     fn campaign_early(&mut self) {
         if self.role == Role::PreCandidate {
+            // A voter that granted an earlier request may hear the leader again by now.
+            self.tracker.reset_votes();
             return self.request_votes(Campaign::PreVote);
         }
 
@@ -102,9 +106,10 @@ impl Raft {
         }
     }
 
-    /// Compares the sender of a `MsgPreVote` with the other candidates of an early election.
-    /// Returns whether the request may be handled.
-    pub fn admit_pre_vote(&mut self, request: &Message) -> bool {
+    /// Ranks the sender of a `MsgPreVote` among the candidates of an early election, and returns
+    /// whether the request may be handled. This node withdraws in favor of a better candidate, and
+    /// asks a worse one for its pre-vote.
+    pub fn rank_pre_candidate(&mut self, request: &Message) -> bool {
         let Some(failover) = &mut self.failover else { return true };
         let mut is_ordered = failover.ticks_left > 0 && request.term > self.term;
         if failpoint::mutant!("failoverUnordered") {

@@ -100,7 +100,7 @@ impl Raft {
             }
             T::MsgVote => self.handle_vote_request(&m),
             T::MsgPreVote => {
-                let is_admitted = self.admit_pre_vote(&m);
+                let is_admitted = self.rank_pre_candidate(&m);
                 if is_admitted {
                     self.handle_vote_request(&m);
                 }

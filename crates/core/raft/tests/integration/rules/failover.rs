@@ -64,3 +64,19 @@ fn pre_vote_is_repeated_until_the_leader_is_heard_again() {
     assert_eq!(ask(&mut raw, 4, 2), []);
     assert_eq!((raw.leader(), term(&raw)), (MemberId(LEADER), 1));
 }
+
+/// Nodes 2 and 3 lose the leader one after the other, so a quorum hears it at all times.
+#[test]
+fn pre_votes_of_different_rounds_do_not_add_up() {
+    let mut raw = disconnected();
+    let grant = |voter| from(voter, MessageType::MsgPreVoteResp, 2);
+
+    step(&mut raw, grant(2));
+    raw.tick();
+    process_ready(&mut raw);
+    step(&mut raw, grant(3));
+    assert_eq!(term(&raw), 1);
+
+    step(&mut raw, grant(4));
+    assert_eq!(term(&raw), 2);
+}
