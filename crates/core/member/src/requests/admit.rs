@@ -544,9 +544,10 @@ impl<T> Member<T> {
     fn status(&mut self, responder: T) -> Result<(), (T, api::Error)> {
         let status = self.raft.basic_status();
         let applied = &self.applied;
+        let leader = self.raft.last_known_leader();
 
         let mut errors = Vec::new();
-        if self.raft.leader() == MemberId::NONE {
+        if leader == MemberId::NONE {
             errors.push(api::Error::NoLeader.to_string());
         }
         for alarm in applied.alarms() {
@@ -562,7 +563,7 @@ impl<T> Member<T> {
             header: Some(applied.header()),
             version: api::version::SERVER.into(),
             db_size: self.apply.status().size,
-            leader: self.raft.leader().0,
+            leader: leader.0,
             raft_index: status.hard_state.commit.0,
             raft_term: status.hard_state.term.0,
             raft_applied_index: applied.index().0,

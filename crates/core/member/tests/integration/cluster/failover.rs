@@ -1,8 +1,10 @@
 //! Writes that are in flight when the leader changes.
 
-use super::harness::{Cluster, put};
-use api::Revision;
+use super::harness::{Cluster, TICK_MS, put};
+use api::pb::etcdserverpb as pb;
 use api::raft::MessageType;
+use api::{MemberId, Revision};
+use member::{Input, Request, Response};
 
 #[test]
 fn writes_lost_with_the_leader_commit_once_under_its_successor() {
@@ -71,4 +73,20 @@ fn follower_that_was_cut_off_does_not_overwrite_a_newer_write() {
     cluster.advance(500);
     assert!(matches!(cluster.responses[&abandoned], Err(api::Error::TimeoutDueToLeaderFail)));
     assert_eq!(cluster.node(follower).member.applied().revision(), Revision(2));
+}
+
+#[test]
+fn status_names_a_disconnected_leader_until_it_is_replaced() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    let follower = leader % 3 + 1;
+    cluster.advance(TICK_MS);
+
+    cluster.isolated.insert(follower);
+    cluster.handle(follower, Input::Disconnected(MemberId(leader)));
+    assert_eq!(cluster.node(follower).member.leader(), MemberId::NONE);
+
+    let response = cluster.call(follower, Request::Status(pb::StatusRequest {}));
+    let Ok(Response::Status(status)) = response else { panic!("{response:?}") };
+    assert_eq!((status.leader, status.errors), (leader, Vec::new()));
 }
