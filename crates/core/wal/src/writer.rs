@@ -571,7 +571,7 @@ impl Wal {
 
     /// Starts a new segment if a record with `bytes` of payload does not fit in the tail, because
     /// writing past the preallocated size can fail on a full disk. Only an oversized first record
-    /// extends past that size.
+    /// extends past the full size of a segment.
     fn cut_if_needed(&mut self, bytes: usize) -> Result<(), WalError> {
         let end = self.offset + self.encoder.buffer.len() as u64;
         let fits = end + (bytes + RECORD_OVERHEAD_BYTES) as u64 <= self.options.segment_bytes;
@@ -870,8 +870,9 @@ fn size_with_headroom(options: WalOptions, written: u64) -> u64 {
     // Readers take a file that ends inside a frame header for a torn one.
     let step = options.segment_bytes.div_ceil(GROWTH_STEPS).next_multiple_of(8);
 
-    let steps = (written + written / 2).div_ceil(step).max(written / step + HEADROOM_STEPS);
-    options.segment_bytes.min(steps * step)
+    let proportional_steps = (written + written / 2).div_ceil(step);
+    let minimum_steps = written / step + HEADROOM_STEPS;
+    options.segment_bytes.min(proportional_steps.max(minimum_steps) * step)
 }
 
 /// Creates the first segment, which is renamed into place once complete. Go etcd renames the

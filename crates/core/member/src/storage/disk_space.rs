@@ -10,7 +10,7 @@ pub struct DiskSpace {
     /// Whether the WAL has space for requests that add data.
     wal_has_space: bool,
     /// Whether the next WAL segment could be preallocated.
-    wal_has_next_segment: bool,
+    wal_can_preallocate: bool,
     /// Bytes guaranteed to fit in the WAL, as of the last sync.
     wal_free_bytes: u64,
     /// Value of `wal_free_bytes` when an append last did not fit, or 0. Puts are rejected until
@@ -40,7 +40,7 @@ impl DiskSpace {
     pub fn new(segment_bytes: u64) -> DiskSpace {
         DiskSpace {
             wal_has_space: true,
-            wal_has_next_segment: true,
+            wal_can_preallocate: true,
             wal_free_bytes: u64::MAX,
             wal_free_at_reject: 0,
             wal_dropped_entries: false,
@@ -83,7 +83,7 @@ impl DiskSpace {
     /// Returns whether the disk of the WAL or of the backend is full or nearly full.
     pub fn is_low(&self) -> bool {
         !self.has_space()
-            || !self.wal_has_next_segment
+            || !self.wal_can_preallocate
             || self.available < LOW_SPACE_SEGMENTS * self.segment_bytes
     }
 
@@ -134,7 +134,7 @@ impl DiskSpace {
     /// Updates the WAL's free space from the measurements that the WAL writer reports after a sync.
     pub fn on_wal_synced(&mut self, done: &WalSynced) {
         self.wal_free_bytes = done.free_bytes;
-        self.wal_has_next_segment = done.has_next_segment;
+        self.wal_can_preallocate = done.can_preallocate;
 
         if done.free_bytes > self.wal_free_at_reject {
             self.wal_free_at_reject = 0;

@@ -75,8 +75,8 @@ pub struct WalSynced {
     /// Whether the WAL has space for more data. False if the disk is full and the current segment
     /// is nearly full, because an append that needs a new segment would be fatal.
     pub has_space: bool,
-    /// Whether the last attempt to preallocate the next WAL segment succeeded.
-    pub has_next_segment: bool,
+    /// Whether the last attempt to extend the WAL or to preallocate its next segment succeeded.
+    pub can_preallocate: bool,
     /// Number of entry bytes that are guaranteed to fit in the WAL.
     pub free_bytes: u64,
     /// Size of the appended entries in bytes, as estimated by `max_encoded_size`.
@@ -325,7 +325,7 @@ impl WalWriter {
         }
 
         self.result.has_space = self.has_space();
-        self.result.has_next_segment = !self.preallocation_failed;
+        self.result.can_preallocate = !self.preallocation_failed;
         self.result.free_bytes = self.free_bytes();
         Ok(std::mem::take(&mut self.result))
     }
@@ -421,10 +421,11 @@ impl WalWriter {
     }
 
     /// Returns how many entry bytes are guaranteed to fit in the WAL. Queries the file system only
-    /// when space may be low.
+    /// when space may be low, or when little of it is preallocated.
     fn free_bytes(&mut self) -> u64 {
         self.appended_since_check += self.result.appended_bytes;
-        if self.free_disk_bytes.saturating_sub(self.appended_since_check) < LOW_SPACE_BYTES {
+        let expected_free = self.free_disk_bytes.saturating_sub(self.appended_since_check);
+        if expected_free < LOW_SPACE_BYTES || self.wal.is_growing() {
             self.free_disk_bytes = self.wal.free_disk_bytes();
             self.appended_since_check = 0;
         }

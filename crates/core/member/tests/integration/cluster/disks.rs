@@ -538,3 +538,19 @@ fn leader_that_rejects_only_large_puts_transfers_leadership() {
     cluster.advance(2 * TICK_MS);
     assert_ne!(cluster.node(leader).member.leader(), MemberId(leader));
 }
+
+#[test]
+fn small_wal_stops_promising_space_that_another_program_has_taken() {
+    let disk = disk::SimDisk::new(disk::SimOptions { seed: 1, capacity: u64::MAX });
+    let options = wal::WalOptions { starts_small: true, ..wal::WalOptions::default() };
+    let layout = member::Layout::new("/data".as_ref(), None);
+    let wal = wal::Wal::create(disk.shared(), &layout.wal, "metadata".into(), options).unwrap();
+    let allocated = wal.tail_bytes();
+
+    let mut writer = member::WalWriter::new(wal, Default::default(), 5, disk.shared(), layout);
+    writer.execute(member::WalTask::Purge { keep_from: None }).unwrap();
+    assert!(writer.sync().unwrap().free_bytes > allocated);
+
+    disk.inject(Fault::Full(0));
+    assert!(writer.sync().unwrap().free_bytes < allocated);
+}
