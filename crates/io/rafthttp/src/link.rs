@@ -112,7 +112,7 @@ impl Link {
         let was_disconnected = streams.is_disconnected();
         change(&mut streams);
 
-        // Keep the lock, so that the report precedes the messages of a later stream.
+        // Keep the lock, so that no stream opens between the check and the report.
         if streams.is_disconnected() && !was_disconnected {
             self.shared.local.report_disconnected(self.id);
         }

@@ -189,6 +189,7 @@ impl Core {
         self.step_on_other_thread(Some(&wal));
         self.shared.status.watchdog.detach();
 
+        // Wake the core thread if it would now sleep past its next timer or input.
         let has_work = !self.is_running() || self.prepare_to_wait() < until_ms;
         if has_work || !self.inbox.is_empty() {
             self.idle = None;

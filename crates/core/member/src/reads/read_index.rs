@@ -67,7 +67,7 @@ impl<T> ReadIndexQueue<T> {
     /// Returns the context of the ReadIndex request to send now, if one is needed. Requests are
     /// retried after a timeout, because the network can lose them, and at once in a new `term`.
     pub fn next_request(&mut self, now_ms: u64, term: Term, ids: &mut IdGenerator) -> Option<u64> {
-        let has_new_leader = self.inflight.back().is_some_and(|last| last.term < term);
+        let is_new_term = self.inflight.back().is_some_and(|last| last.term < term);
         let overdue =
             self.inflight.back().filter(|last| last.sent_ms + READ_INDEX_RETRY_MS <= now_ms);
         if let Some(last) = overdue {
@@ -77,7 +77,7 @@ impl<T> ReadIndexQueue<T> {
                 retry_timeout = duration_text(READ_INDEX_RETRY_MS),
                 "waiting for ReadIndex response took too long, retrying"
             );
-        } else if self.waiting.is_empty() && !has_new_leader {
+        } else if self.waiting.is_empty() && !is_new_term {
             return None;
         }
 
