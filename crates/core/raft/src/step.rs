@@ -80,7 +80,7 @@ impl Raft {
                 self.handle_lower_term(&m);
                 false
             }
-            _ => true,
+            _ => !self.would_break_promise(&m),
         };
         if failpoint::mutant!("oldReadIndexAccepted") {
             should_proceed |= m.kind == T::MsgReadIndexResp;

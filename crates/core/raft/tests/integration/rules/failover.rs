@@ -80,3 +80,24 @@ fn pre_votes_of_different_rounds_do_not_add_up() {
     step(&mut raw, grant(4));
     assert_eq!(term(&raw), 2);
 }
+
+#[test]
+fn granted_pre_vote_is_honored_if_the_leader_returns_before_the_vote() {
+    let mut raw = disconnected();
+    assert_eq!(ask(&mut raw, 4, 2), [MessageType::MsgPreVoteResp]);
+    assert_eq!(step(&mut raw, from(LEADER, MessageType::MsgHeartbeat, 1)), []);
+
+    let request = from(4, MessageType::MsgVote, 2);
+    let sent = step(&mut raw, Message { index: LogIndex(2), log_term: Term(1), ..request });
+    assert!(matches!(&sent[..], [response] if !response.reject), "{sent:?}");
+}
+
+#[test]
+fn leader_is_followed_again_if_the_candidate_gives_up() {
+    let mut raw = disconnected();
+    ask(&mut raw, 4, 2);
+    ticks(&mut raw, 2);
+
+    step(&mut raw, from(LEADER, MessageType::MsgHeartbeat, 1));
+    assert_eq!(raw.leader(), MemberId(LEADER));
+}
