@@ -272,8 +272,13 @@ fn load<T: api::wire::Message>(
         // memory.
         let item: T = api::wire::decode_stored(&value[..])
             .map_err(|e| crate::store::decode_error(bucket, &e))?;
-        let name = String::from_utf8(name(&item).to_vec())
-            .map_err(|e| crate::store::decode_error(bucket, &e))?;
+        let name = String::from_utf8(name(&item).to_vec()).map_err(|e| {
+            Error::Fatal(format!(
+                "the user or role \"{}\" has a name that is not UTF-8; while etcd 3.6 or older still \
+                 runs, add it again under a valid name and delete it",
+                e.as_bytes().escape_ascii()
+            ))
+        })?;
         loaded.insert(name, Arc::new(item));
     }
     Ok(loaded)
