@@ -260,8 +260,8 @@ fn parse_flags(flags: &BTreeMap<String, String>) -> Result<Box<config::LoadedCon
     let loaded = match config::load(&args, &[]) {
         Invocation::Run(loaded) => loaded,
         Invocation::UsageError(text) => return Err(Error::Config(text)),
-        Invocation::Help | Invocation::Version => {
-            return Err(invalid("help and version are not settings"));
+        Invocation::Help | Invocation::Version | Invocation::Check(_) => {
+            return Err(invalid("help, version and check-config are not settings"));
         }
     };
 

@@ -99,6 +99,22 @@ fn run_command() -> ExitCode {
             loaded.logs.splice(0..0, arch_record);
             run(*loaded, verify)
         }
+        Invocation::Check(loaded) => check(*loaded, verify),
+    }
+}
+
+/// Runs `--check-config` and prints its report.
+fn check(loaded: LoadedConfig, verify: Verify) -> ExitCode {
+    let thread = server::runtime::thread("check".into());
+    let running = thread.spawn(move || server::runtime::check::run(loaded, verify));
+
+    let Ok(Ok(report)) = running.map(std::thread::JoinHandle::join) else {
+        cli::eprint_line("etcd: cannot start a thread");
+        return ExitCode::FAILURE;
+    };
+    match print(&report.to_string()) {
+        ExitCode::SUCCESS => ExitCode::from(report.exit_code()),
+        failure => failure,
     }
 }
 
@@ -217,7 +233,7 @@ impl Host for Process {
 }
 
 fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
-    let LoadedConfig { config, mut logs, mut failure } = loaded;
+    let LoadedConfig { config, mut logs, mut failure, .. } = loaded;
 
     // Set up logging first, because both the loader's records and its failure must be logged.
     if failure.is_none() {

@@ -24,6 +24,16 @@ const SPREAD_PER_SECOND: u64 = 750;
 /// Interval between lease checkpoints in milliseconds, as in Go etcd.
 pub const CHECKPOINT_MS: u64 = 5 * 60_000;
 
+/// Returns the minimum lease TTL in seconds: 1.5 election timeouts, counted in whole heartbeats and
+/// rounded up.
+///
+/// # Panics
+/// Panics if `heartbeat_ms` is 0.
+pub fn min_ttl(election_timeout_ms: u64, heartbeat_ms: u64) -> i64 {
+    let ticks = 3 * (election_timeout_ms / heartbeat_ms) / 2;
+    i64::try_from((ticks * heartbeat_ms).div_ceil(1000)).unwrap_or(i64::MAX)
+}
+
 /// The result of a lease keepalive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {

@@ -28,6 +28,7 @@ use bolt::{Checksums, Db, Fill, WriteTx, YieldHook};
 use bytes::Bytes;
 use disk::SharedDisk;
 use prost::Message as _;
+use std::ops::Bound::Unbounded;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -161,9 +162,37 @@ impl FileSize {
 /// # Errors
 /// Fails if the database cannot be opened or read.
 pub fn read_consistent_index(disk: SharedDisk, path: &Path) -> Result<LogIndex, Error> {
+    Ok(crate::offline::consistent_index(&open_unlocked(disk, path)?.view())?)
+}
+
+/// Reads the transaction ID in the newer meta page of a database, without locking it.
+///
+/// # Errors
+/// Fails if the database cannot be opened.
+pub fn read_commit_id(disk: SharedDisk, path: &Path) -> Result<u64, Error> {
+    Ok(open_unlocked(disk, path)?.view().txid())
+}
+
+/// Reads the pages that a member's commits replace unless they compact: the path to the newest
+/// record, and all buckets other than `key`. Does not lock the database.
+///
+/// # Errors
+/// Fails if the database cannot be opened or read.
+pub fn read_changing_pages(disk: SharedDisk, path: &Path) -> Result<(), Error> {
+    let view = open_unlocked(disk, path)?.view();
+    view.last(schema::KEY.as_bytes())?;
+
+    for bucket in schema::BUCKETS.into_iter().filter(|bucket| *bucket != schema::KEY) {
+        for pair in view.range(bucket.as_bytes(), Unbounded, Unbounded)? {
+            pair?;
+        }
+    }
+    Ok(())
+}
+
+fn open_unlocked(disk: SharedDisk, path: &Path) -> Result<Db, bolt::Error> {
     let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
-    let db = bolt::Db::open(disk, path, options)?;
-    Ok(crate::offline::consistent_index(&db.view())?)
+    Db::open(disk, path, options)
 }
 
 impl Store {

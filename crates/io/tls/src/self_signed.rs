@@ -1,6 +1,7 @@
 //! Self-signed certificates for `--auto-tls`, generated on first startup and then reused (etcd
 //! `transport.SelfCert`).
 
+use crate::Pem;
 use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P521_SHA512,
@@ -22,6 +23,17 @@ pub struct SelfSignedCert {
     pub key: PathBuf,
 }
 
+impl SelfSignedCert {
+    fn in_dir(dir: &Path) -> SelfSignedCert {
+        SelfSignedCert { cert: dir.join("cert.pem"), key: dir.join("key.pem") }
+    }
+
+    /// Returns whether both files have contents.
+    fn exist(&self) -> bool {
+        [&self.cert, &self.key].iter().all(|path| path.metadata().is_ok_and(|file| file.len() > 0))
+    }
+}
+
 /// Returns the paths of `cert.pem` and `key.pem` in `dir`. If either is missing or empty, generates
 /// a certificate for `hosts` (names or IP addresses, without ports) that is valid for `years`.
 ///
@@ -32,12 +44,7 @@ pub fn self_signed_cert(
     hosts: &[String],
     years: u64,
 ) -> Result<SelfSignedCert, String> {
-    if years == 0 {
-        return Err("selfSignedCertValidity is invalid,it should be greater than 0".into());
-    }
-    if years > YEARS_MAX {
-        return Err(format!("--self-signed-cert-validity={years} is more than {YEARS_MAX} years"));
-    }
+    check_validity(years)?;
 
     let failed = |e: std::io::Error| {
         format!(
@@ -49,19 +56,11 @@ pub fn self_signed_cert(
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
     let dir = dir.canonicalize().map_err(failed)?;
 
-    let files = SelfSignedCert { cert: dir.join("cert.pem"), key: dir.join("key.pem") };
-    let has_content = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
-    if has_content(&files.cert) && has_content(&files.key) {
+    let files = SelfSignedCert::in_dir(&dir);
+    if files.exist() {
         return Ok(files);
     }
-
-    let not_after = SystemTime::now() + YEAR * u32::try_from(years).unwrap_or(u32::MAX);
-    tracing::warn!(
-        "certificate-validity-bound-not-after" = crate::errors::format_time(not_after),
-        "automatically generate certificates"
-    );
-    let (cert, key) = sign(hosts, not_after)
-        .map_err(|e| format!("failed to generate a self-signed certificate: {e}"))?;
+    let (cert, key) = generate(hosts, years)?;
 
     // The certificate is empty until the key is written, so that a crash cannot leave a pair that
     // does not match.
@@ -72,6 +71,47 @@ pub fn self_signed_cert(
     tracing::info!(path = %files.key.display(), "created key file");
 
     Ok(files)
+}
+
+/// Like [`self_signed_cert`], but returns the contents of the files, and creates none.
+///
+/// # Errors
+/// Fails if `years` is invalid, or an existing file cannot be read.
+pub fn self_signed_pem(dir: &Path, hosts: &[String], years: u64) -> Result<Pem, String> {
+    check_validity(years)?;
+
+    let files = SelfSignedCert::in_dir(dir);
+    if !files.exist() {
+        let (cert, key) = generate(hosts, years)?;
+        return Ok(Pem { cert: cert.into(), key: key.into(), ..Pem::default() });
+    }
+
+    let read = |path: &Path| {
+        let failed = |e| format!("open {}: {}", path.display(), gocompat::format_os_error(&e));
+        std::fs::read(path).map_err(failed)
+    };
+    Ok(Pem { cert: read(&files.cert)?, key: read(&files.key)?, ..Pem::default() })
+}
+
+fn check_validity(years: u64) -> Result<(), String> {
+    if years == 0 {
+        return Err("selfSignedCertValidity is invalid,it should be greater than 0".into());
+    }
+    if years > YEARS_MAX {
+        return Err(format!("--self-signed-cert-validity={years} is more than {YEARS_MAX} years"));
+    }
+    Ok(())
+}
+
+/// Returns a new certificate and its key, as PEM.
+fn generate(hosts: &[String], years: u64) -> Result<(String, String), String> {
+    let not_after = SystemTime::now() + YEAR * u32::try_from(years).unwrap_or(u32::MAX);
+    tracing::warn!(
+        "certificate-validity-bound-not-after" = crate::errors::format_time(not_after),
+        "automatically generate certificates"
+    );
+
+    sign(hosts, not_after).map_err(|e| format!("failed to generate a self-signed certificate: {e}"))
 }
 
 fn sign(hosts: &[String], not_after: SystemTime) -> Result<(String, String), rcgen::Error> {

@@ -130,6 +130,7 @@ impl Settings {
             if !provider.cipher_suites.iter().any(|suite| is_named(suite, name)) {
                 tracing::warn!(
                     suite = name,
+                    hint = "remove it, and make sure that no client or peer depends on it",
                     "ignoring unsupported entry in --cipher-suites; only AEAD suites with forward \
                      secrecy are supported"
                 );

@@ -20,6 +20,10 @@ const V2_DEPRECATION: &str = "--v2-deprecation is deprecated and scheduled for r
 const MAX_SNAPSHOTS: &str =
     "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.";
 
+const REFUSED_BY_GO: &str = "remove it before a rollback, or Go etcd will not start";
+const IGNORED_BY_GO: &str = "do not rely on it after a rollback, because Go etcd ignores it";
+const CONVERT_FOR_GO: &str = "convert the value before a rollback, or Go etcd will not start";
+
 /// The action that the command line selects.
 #[derive(Debug)]
 pub enum Invocation {
@@ -28,6 +32,8 @@ pub enum Invocation {
     /// Invalid command line. The message goes to stderr and the exit code is 2.
     UsageError(String),
     Run(Box<LoadedConfig>),
+    /// `--check-config`: find out what a start with these settings would do.
+    Check(Box<LoadedConfig>),
 }
 
 /// The settings read from flags, environment variables or the configuration file, before
@@ -39,6 +45,8 @@ pub struct LoadedConfig {
     pub logs: Vec<LogRecord>,
     /// The error that prevents startup, if any.
     pub failure: Option<LoadError>,
+    /// The settings that Go etcd would refuse or ignore, each with what to do before a rollback.
+    pub only_in_oxetcd: Vec<(String, &'static str)>,
 }
 
 /// An error from loading the configuration. The exit code is 1, except for `Usage`.
@@ -61,6 +69,17 @@ impl LoadError {
     pub const CONFLICT: &str = CONFLICT;
 }
 
+impl std::fmt::Display for LoadError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            LoadError::Verify(text) | LoadError::Print(text) | LoadError::Usage(text) => {
+                f.write_str(text)
+            }
+            LoadError::Conflict { variable } => write!(f, "{variable}: {CONFLICT}"),
+        }
+    }
+}
+
 /// The parsed command line, before the environment and the configuration file are applied.
 struct CommandLine {
     config: Config,
@@ -70,6 +89,8 @@ struct CommandLine {
     config_file: String,
     logs: Vec<LogRecord>,
     version: bool,
+    is_check: bool,
+    only_in_oxetcd: Vec<(String, &'static str)>,
     rest: Vec<String>,
 }
 
@@ -80,8 +101,10 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
         Err(ParseError::Help) => return Invocation::Help,
         Err(ParseError::Invalid(text)) => return Invocation::UsageError(text),
     };
-    let CommandLine { config, given, removed, mut config_file, mut logs, version, rest } = line;
-    let mut loaded = LoadedConfig { config, logs: Vec::new(), failure: None };
+    let invocation = if line.is_check { Invocation::Check } else { Invocation::Run };
+    let CommandLine { config, given, removed, mut config_file, mut logs, version, rest, .. } = line;
+    let only_in_oxetcd = line.only_in_oxetcd;
+    let mut loaded = LoadedConfig { config, logs: Vec::new(), failure: None, only_in_oxetcd };
 
     if let Some(extra) = rest.first() {
         if extra == "true" || extra == "false" {
@@ -90,7 +113,7 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
             loaded.logs.push(LogRecord::new(Level::Warn, &hint));
         }
         loaded.failure = Some(LoadError::Verify(format!("{} is not a valid flag", quote(extra))));
-        return Invocation::Run(Box::new(loaded));
+        return invocation(Box::new(loaded));
     }
     if version {
         return Invocation::Version;
@@ -113,7 +136,21 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
 
     loaded.failure = result.err();
     loaded.logs = logs;
-    Invocation::Run(Box::new(loaded))
+
+    // The flags are listed already, because Go etcd refuses them even beside a file.
+    let uses_file = !config_file.is_empty();
+    for flag in FLAGS.iter().filter(|flag| uses_file || !given.contains(flag.name)) {
+        let variable = flag_to_env(flag.name);
+        let value = variables.get(variable.as_str()).copied().unwrap_or_default();
+
+        if flag.is_extension() && flag.is_set(&loaded.config) {
+            let setting = if uses_file { format!("the file key {}", flag.key) } else { variable };
+            loaded.only_in_oxetcd.push((setting, IGNORED_BY_GO));
+        } else if !uses_file && !value.is_empty() && flag.has_own_unit(value) {
+            loaded.only_in_oxetcd.push((format!("the unit in {variable}={value}"), CONVERT_FOR_GO));
+        }
+    }
+    invocation(Box::new(loaded))
 }
 
 fn parse_args(args: &[String]) -> Result<CommandLine, ParseError> {
@@ -124,6 +161,8 @@ fn parse_args(args: &[String]) -> Result<CommandLine, ParseError> {
         config_file: String::new(),
         logs: Vec::new(),
         version: false,
+        is_check: false,
+        only_in_oxetcd: Vec::new(),
         rest: Vec::new(),
     };
 
@@ -132,6 +171,7 @@ fn parse_args(args: &[String]) -> Result<CommandLine, ParseError> {
         let name = name.as_str();
         match name {
             "version" => line.version = scanner.bool_value()?,
+            "check-config" => line.is_check = scanner.bool_value()?,
             "config-file" => line.config_file = scanner.value()?,
             _ if IGNORED.contains(&name) => {
                 let text = "flag is no longer supported";
@@ -161,6 +201,12 @@ fn parse_flag(
 
     flag.set(&mut line.config, &text).map_err(|reason| invalid_value(name, &text, &reason))?;
     line.given.insert(flag.name);
+
+    if flag.is_extension() {
+        line.only_in_oxetcd.push((format!("--{name}"), REFUSED_BY_GO));
+    } else if flag.has_own_unit(&text) {
+        line.only_in_oxetcd.push((format!("the unit in --{name}={text}"), CONVERT_FOR_GO));
+    }
     Ok(())
 }
 
@@ -302,7 +348,8 @@ fn warn_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, logs: &mut 
     if config.drops_v2_data() {
         let text =
             "this value of --v2-deprecation makes oxetcd discard any v2 keys in the data directory";
-        logs.push(LogRecord::new(Level::Warn, text));
+        let hint = "remove it, unless you want to discard them";
+        logs.push(LogRecord::new(Level::Warn, text).with_str("hint", hint));
     }
 }
 

@@ -35,7 +35,7 @@ pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
     if config.max_request_bytes > REQUEST_BYTES_MAX {
         let record = LogRecord::new(
             Level::Warn,
-            "--max-request-bytes exceeds the largest request that can be replicated",
+            "--max-request-bytes exceeds the largest request that can be replicated; lower it",
         );
         logs.push(
             record.with("given", config.max_request_bytes).with("effective", REQUEST_BYTES_MAX),

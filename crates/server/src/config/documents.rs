@@ -89,6 +89,11 @@ fn write_introduction(out: &mut String) {
     );
     put!(
         out,
+        "* `--check-config` [checks the settings and the data](operations/check-config.md) without \
+         starting."
+    );
+    put!(
+        out,
         "* Invalid settings are reported before any data is modified. The exit code is 2 for \
          command-line syntax errors and 1 otherwise.\n"
     );
@@ -302,6 +307,11 @@ fn man_page() -> String {
             "Path to the server configuration file (YAML or JSON). If set, other flags and \
              environment variables are ignored."
         )
+    );
+    put!(
+        out,
+        ".TP\n\\fB\\-\\-check\\-config\\fR\nReport what a start would refuse, or do differently from \
+         Go etcd, and change nothing. Exits with 1 for errors, and with 3 for warnings."
     );
     put!(out, ".TP\n\\fB\\-\\-version\\fR\nPrint the version and exit.");
 

@@ -16,6 +16,11 @@ pub const USAGE: &str = "Usage:
   etcd -h | --help
     Show the help information about etcd.
 
+  etcd --check-config [flags]
+    Report what a start with these flags would refuse, or do differently from Go etcd. Changes \
+                         nothing, and works beside the running member. Exits with 1 for errors and \
+                         3 for warnings. Only in oxetcd.
+
   etcd --config-file
     Path to the server configuration file. Note that if a configuration file is provided, other \
                          command line flags and environment variables will be ignored.

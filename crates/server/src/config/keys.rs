@@ -98,7 +98,8 @@ pub fn similar_flag(unknown: &str) -> Option<&'static str> {
         return Some(flag.name).filter(|name| !name.is_empty());
     }
 
-    let names = FLAGS.iter().map(|flag| flag.name).chain(["config-file", "version"]);
+    let names =
+        FLAGS.iter().map(|flag| flag.name).chain(["check-config", "config-file", "version"]);
     cli::suggest::most_similar(unknown, names)
 }
 

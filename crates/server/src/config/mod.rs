@@ -108,12 +108,9 @@ impl Config {
         }
     }
 
-    /// Returns the minimum lease TTL: 1.5 election timeouts, counted in whole heartbeats and
-    /// rounded up to seconds.
+    /// Returns the minimum lease TTL, in seconds.
     pub fn min_lease_ttl(&self) -> i64 {
-        let ticks = 3 * (self.election_timeout / self.heartbeat_interval) / 2;
-        let ttl_ms = ticks * self.heartbeat_interval;
-        i64::try_from(ttl_ms.div_ceil(1000)).unwrap_or(i64::MAX)
+        store::lessor::min_ttl(self.election_timeout, self.heartbeat_interval)
     }
 
     /// Returns the policy set by `--auto-compaction-mode` and `--auto-compaction-retention`, or

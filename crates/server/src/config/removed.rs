@@ -182,6 +182,7 @@ pub fn not_applied(error: String) -> LogRecord {
         "ignoring an environment variable or configuration file key that cannot be applied",
     )
     .with_str("error", &error)
+    .with_str("hint", "correct it, or remove it")
 }
 
 /// Records which flag, environment variable or file key set each setting, so that a conflict

@@ -279,7 +279,7 @@ settings! {
         autopilot_remove_dead_after: Duration, "autopilot-remove-dead-after", "0s", "autopilot-remove-dead-after", "Time after which autopilot removes a member that does not respond. 0 never removes one. Only in oxetcd.";
         autopilot_min_voters: Uint, "autopilot-min-voters", "3", "autopilot-min-voters", "Number of voting members (at least 3) that must remain when autopilot removes a dead one. Only in oxetcd.";
         limits_file: Text, "limits-file", "", "limits-file", "YAML file with limits per key prefix, user and certificate. It is reloaded when it changes. Only in oxetcd.";
-        memory_limit: Size, "memory-limit", "0", "memory-limit", "Memory that the process may use, such as 512MiB or 4GB. All caches and buffers are sized to fit. 0 means the limit of the cgroup, or else the memory of the machine.";
+        memory_limit: Size, "memory-limit", "0", "memory-limit", "Memory that the process may use, such as 512MiB or 4GB. All caches and buffers are sized to fit. 0 means the limit of the cgroup, or else the memory of the machine. Only in oxetcd.";
         background_cpu_percent: Uint, "background-cpu-percent", "25", "background-cpu-percent", "Percentage of the CPUs (1 to 100) that background work, such as compaction, defragmentation and large reads, may use before it yields to other requests. It always uses idle CPU time. Only in oxetcd.";
         scrub_interval: Duration, "scrub-interval", "1h0m0s", "scrub-interval", "Pause between two background verifications of all database pages against their checksums. 0 disables them; pages are still verified when they are read. Only in oxetcd.";
         watch_progress_notify_interval: Duration, "watch-progress-notify-interval", "0s", "watch-progress-notify-interval", "Duration of periodical watch progress notification. 0 means 10m.";
@@ -370,9 +370,19 @@ impl Flag {
         matches!(self.slot, Slot::Duration(_) | Slot::Nanoseconds(_))
     }
 
+    /// Returns whether Go etcd lacks this setting.
+    pub fn is_extension(&self) -> bool {
+        self.help.ends_with("Only in oxetcd.")
+    }
+
+    /// Returns whether `text` has a unit that Go etcd does not accept, as in `8GB` or `7d`.
+    pub fn has_own_unit(&self, text: &str) -> bool {
+        let has_days = self.is_duration() && gocompat::parse_duration(text).is_err();
+        has_days || self.convert_unit(text).is_some_and(|_| gocompat::parse_int(text, 0).is_err())
+    }
+
     /// Returns whether this setting differs from its default in `config`.
-    #[cfg(test)]
-    fn is_set(&self, config: &Config) -> bool {
+    pub fn is_set(&self, config: &Config) -> bool {
         let mut copy = config.clone();
         // The result can be ignored because the test `all_defaults_parse` shows that setting a
         // default never fails.

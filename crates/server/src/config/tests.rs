@@ -14,7 +14,7 @@ fn env(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 
 fn loaded(line: &str, variables: &[(&str, &str)]) -> LoadedConfig {
     match load(&split_args(line), &env(variables)) {
-        Invocation::Run(loaded) => *loaded,
+        Invocation::Run(loaded) | Invocation::Check(loaded) => *loaded,
         other => panic!("{line}: {other:?}"),
     }
 }
@@ -937,4 +937,26 @@ fn file_values_may_be_written_as_on_the_command_line() {
     }
 
     assert!(from_yaml("values", "initial-cluster-token: 010").failure.is_some());
+}
+
+#[test]
+fn settings_that_go_etcd_lacks_are_listed() {
+    let line = "--check-config --name=m1 --autopilot=false --quota-backend-bytes=8GB \
+                --max-request-bytes=0x1B --corrupt-check-time=1d --backend-batch-interval=1s";
+    let variables = [("ETCD_MEMORY_LIMIT", "1GiB"), ("ETCD_ELECTION_TIMEOUT", "2s")];
+    let names = |loaded: LoadedConfig| -> Vec<String> {
+        loaded.only_in_oxetcd.into_iter().map(|(name, _)| name).collect()
+    };
+
+    assert_eq!(
+        names(loaded(line, &variables)),
+        [
+            "--autopilot",
+            "the unit in --quota-backend-bytes=8GB",
+            "the unit in --corrupt-check-time=1d",
+            "the unit in ETCD_ELECTION_TIMEOUT=2s",
+            "ETCD_MEMORY_LIMIT",
+        ]
+    );
+    assert_eq!(names(from_yaml("own", "autopilot: true\n")), ["the file key autopilot"]);
 }

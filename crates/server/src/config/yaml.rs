@@ -274,14 +274,16 @@ impl<'a> Reader<'a> {
             Level::Warn,
             "applying a configuration file key that Go etcd would ignore",
         );
-        Ok(record.with_str("key", path).with_str("applied-as", flag.file_key()))
+        let record = record.with_str("key", path).with_str("applied-as", flag.file_key());
+        Ok(record.with_str("hint", "correct the key, or remove it to keep Go etcd's behavior"))
     }
 }
 
 /// Returns the warning for a key without effect. The value is left out because it may be a secret.
 fn ignored_key_warning(path: &str, similar: Option<&Flag>) -> LogRecord {
     let record = LogRecord::new(Level::Warn, "ignoring unknown configuration file key")
-        .with_str("key", path);
+        .with_str("key", path)
+        .with_str("hint", "correct the key, or remove it");
     match similar {
         Some(flag) => record.with_str("did-you-mean", flag.file_key()),
         None => record,
@@ -337,7 +339,8 @@ fn apply_setting_leniently(
         "accepting a configuration file value that Go etcd would reject",
     )
     .with_str("key", flag.file_key())
-    .with_str("expected-type", go_type(flag));
+    .with_str("expected-type", go_type(flag))
+    .with_str("hint", "convert the value before a rollback to Go etcd");
     Ok(Some(record))
 }
 

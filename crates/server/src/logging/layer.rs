@@ -1,11 +1,13 @@
 //! Converts `tracing` events to log lines.
 
-use super::{LOGGER, Level, caller};
+use super::{LOGGER, Level, LogRecord, caller};
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use std::fmt::Debug;
+use std::sync::Arc;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
-use tracing_subscriber::layer::{Context, Layer};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 /// A `tracing` layer that writes events to the zap-compatible logger.
 #[derive(Debug)]
@@ -32,6 +34,31 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
         if let Some(logger) = LOGGER.get() {
             logger.write(level(*metadata.level()), &caller, &line.message, line.fields);
         }
+    }
+}
+
+/// Runs `work`, and returns the warnings and errors of its thread instead of logging them.
+pub fn capture<T>(work: impl FnOnce() -> T) -> (T, Vec<LogRecord>) {
+    let records = Arc::default();
+    let subscriber = tracing_subscriber::registry().with(CaptureLayer(Arc::clone(&records)));
+
+    let result = tracing::subscriber::with_default(subscriber, work);
+    (result, std::mem::take(&mut *records.lock()))
+}
+
+struct CaptureLayer(Arc<Mutex<Vec<LogRecord>>>);
+
+impl<S: Subscriber> Layer<S> for CaptureLayer {
+    fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
+        level(*metadata.level()) >= Level::Warn
+    }
+
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut line = Line::default();
+        event.record(&mut line);
+
+        let level = level(*event.metadata().level());
+        self.0.lock().push(LogRecord { level, message: line.message, fields: line.fields });
     }
 }
 

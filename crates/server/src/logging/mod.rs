@@ -12,7 +12,7 @@ mod line_queue;
 mod rotate;
 mod truncate;
 
-pub use layer::ZapLayer;
+pub use layer::{ZapLayer, capture};
 pub(crate) use rotate::RotatingFile;
 pub use rotate::Rotation;
 
@@ -189,7 +189,7 @@ impl Default for Settings {
 /// # Errors
 /// Returns zap's message if an output cannot be opened. Also fails if no thread can be started.
 pub fn init(settings: &Settings) -> Result<(), String> {
-    let sinks = sinks(&settings.outputs, settings.rotation.as_ref())?;
+    let sinks = sinks(&settings.outputs, &|path| open_file(path, settings.rotation.as_ref()))?;
     if LOGGER.get().is_some() {
         return Ok(());
     }
@@ -208,6 +208,19 @@ pub fn init(settings: &Settings) -> Result<(), String> {
 
     let subscriber = tracing_subscriber::registry().with(ZapLayer);
     tracing::subscriber::set_global_default(subscriber).map_err(|e| e.to_string())
+}
+
+/// Checks that [`init`] could open the outputs, without creating a file.
+///
+/// # Errors
+/// Returns the message of [`init`].
+pub fn check(settings: &Settings) -> Result<(), String> {
+    let check_access = |path: &str| -> io::Result<Box<dyn Write + Send>> {
+        platform::check_append_access(path.as_ref())?;
+        Ok(Box::new(io::sink()))
+    };
+
+    sinks(&settings.outputs, &check_access).map(drop)
 }
 
 /// Waits up to two seconds until the lines logged so far are written.
@@ -256,7 +269,10 @@ impl Sink {
     }
 }
 
-fn sinks(outputs: &[String], rotation: Option<&Rotation>) -> Result<Vec<Sink>, String> {
+/// Opens the log file at a path.
+type OpenFile<'a> = &'a dyn Fn(&str) -> io::Result<Box<dyn Write + Send>>;
+
+fn sinks(outputs: &[String], open: OpenFile<'_>) -> Result<Vec<Sink>, String> {
     if outputs == [JOURNAL] {
         let journal = Journal::open(journal::SOCKET.as_ref())?;
         return Ok(vec![Sink::Journal(journal)]);
@@ -270,7 +286,7 @@ fn sinks(outputs: &[String], rotation: Option<&Rotation>) -> Result<Vec<Sink>, S
     let mut sinks = Vec::new();
     let mut errors = Vec::new();
     for output in outputs {
-        match sink(output, rotation) {
+        match sink(output, open) {
             Ok(sink) => sinks.push(Sink::Bytes(sink)),
             Err(error) => errors.push(format!("open sink {}: {error}", quote(output))),
         }
@@ -279,23 +295,25 @@ fn sinks(outputs: &[String], rotation: Option<&Rotation>) -> Result<Vec<Sink>, S
     if errors.is_empty() { Ok(sinks) } else { Err(errors.join("; ")) }
 }
 
-fn sink(output: &str, rotation: Option<&Rotation>) -> Result<Box<dyn Write + Send>, String> {
+fn sink(output: &str, open: OpenFile<'_>) -> Result<Box<dyn Write + Send>, String> {
     let path = match output {
         "default" | "stderr" => return Ok(Box::new(io::stderr())),
         "stdout" => return Ok(Box::new(io::stdout())),
         path => output_path(path)?,
     };
-    let failed = |e: io::Error| format!("open {path}: {}", gocompat::format_os_error(&e));
 
+    open(path).map_err(|e| format!("open {path}: {}", gocompat::format_os_error(&e)))
+}
+
+fn open_file(path: &str, rotation: Option<&Rotation>) -> io::Result<Box<dyn Write + Send>> {
     if let Some(rotation) = rotation {
-        let file = RotatingFile::open(path.as_ref(), rotation.clone()).map_err(failed)?;
-        return Ok(Box::new(file));
+        return Ok(Box::new(RotatingFile::open(path.as_ref(), rotation.clone())?));
     }
 
     // As in zap, only the umask restricts the mode, so that a log shipper running as another user
     // can read the file.
-    let file = OpenOptions::new().create(true).append(true).mode(0o666).open(path);
-    Ok(Box::new(file.map_err(failed)?))
+    let file = OpenOptions::new().create(true).append(true).mode(0o666).open(path)?;
+    Ok(Box::new(file))
 }
 
 /// Returns the file path of an output, which is a path or, as in zap, a `file://` URL.
@@ -499,7 +517,7 @@ mod tests {
     fn unopenable_outputs_return_zap_errors() {
         let error = |outputs: &[&str]| {
             let outputs: Vec<String> = outputs.iter().map(|&o| o.to_owned()).collect();
-            sinks(&outputs, None).err()
+            sinks(&outputs, &|path| open_file(path, None)).err()
         };
 
         for (outputs, text) in [

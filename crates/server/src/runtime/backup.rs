@@ -74,6 +74,17 @@ pub fn start(
     Service::start(repository, config.backup_settings()?, origin, host).map(Some)
 }
 
+/// Checks the provider's configuration as [`start`] does, without contacting the store.
+///
+/// # Errors
+/// The provider's configuration is invalid.
+pub fn check(config: &Config) -> Result<(), Error> {
+    if !config.backup_url.is_empty() {
+        Repository::open(&config.backup_url)?;
+    }
+    Ok(())
+}
+
 /// Returns the volume that was saved with the timeline. Unlike the timeline, it survives a reboot.
 fn load_volume(layout: &Layout) -> Volume {
     let saved = std::fs::read_to_string(layout.backup_timeline()).unwrap_or_default();

@@ -86,15 +86,40 @@ pub fn finish<T>(config: &Config, changes: OwnChanges, member: &mut Member<T>) {
 /// # Errors
 /// The flags contradict each other or the running cluster. The message is Go etcd's, plus a hint.
 pub fn resolve(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
-    let is_joining = config.initial_cluster_state == "existing" || !config.join.is_empty();
     match config::has_wal(config) {
-        // With autopilot, a member that the flags cannot bootstrap has joined by itself.
-        true if is_automatic(config) => {
-            Ok(with_existing_wal(config, is_joining).unwrap_or_default())
-        }
-        true => with_existing_wal(config, is_joining),
-        false if is_joining => join(config, connector),
+        true => resolve_restart(config),
+        false if is_joining(config) => join(config, connector),
         false => bootstrap_new(config, connector),
+    }
+}
+
+/// Like [`resolve`], but returns `None` if a start would change something elsewhere: by adding this
+/// member to a cluster or to a discovery service, or by restoring a backup. Without a `connector`,
+/// it also returns `None` if a start would contact peers.
+pub fn resolve_read_only(
+    config: &Config,
+    connector: Option<&Arc<dyn Connector>>,
+) -> Option<Result<Bootstrap, String>> {
+    if config::has_wal(config) {
+        return Some(resolve_restart(config));
+    }
+    if is_automatic(config) {
+        return AutomaticJoin::new(config).err().map(Err);
+    }
+
+    let registers = uses_discovery(config) && !is_joining(config);
+    if registers { None } else { Some(resolve(config, connector?)) }
+}
+
+fn is_joining(config: &Config) -> bool {
+    config.initial_cluster_state == "existing" || !config.join.is_empty()
+}
+
+fn resolve_restart(config: &Config) -> Result<Bootstrap, String> {
+    match with_existing_wal(config, is_joining(config)) {
+        // With autopilot, a member that the flags cannot bootstrap has joined by itself.
+        Err(_) if is_automatic(config) => Ok(Bootstrap::default()),
+        resolved => resolved,
     }
 }
 

@@ -86,14 +86,11 @@ pub fn log_limit(config: &Config) {
     }
 }
 
-/// Locks all present and future memory.
+/// Returns whether the process may lock all its memory, and warns if not.
 ///
-/// With a finite `RLIMIT_MEMLOCK` this only warns and locks nothing, because an allocation beyond
-/// the limit would end the process. Go etcd starts under such a limit if its database fits.
-///
-/// # Errors
-/// The operating system refused although there is no limit.
-pub fn lock() -> Result<(), Fatal> {
+/// With a finite `RLIMIT_MEMLOCK` nothing is locked, because an allocation beyond the limit would
+/// end the process. Go etcd starts under such a limit if its database fits.
+pub fn check_lock_limit() -> bool {
     let limit = getrlimit(Resource::Memlock).current;
     if let Some(bytes) = limit
         && !has_cap_ipc_lock()
@@ -103,6 +100,17 @@ pub fn lock() -> Result<(), Fatal> {
             hint = HINT,
             "cannot lock memory; continuing without --memory-mlock"
         );
+        return false;
+    }
+    true
+}
+
+/// Locks all present and future memory, if [`check_lock_limit`] allows it.
+///
+/// # Errors
+/// The operating system refused although there is no limit.
+pub fn lock() -> Result<(), Fatal> {
+    if !check_lock_limit() {
         return Ok(());
     }
 

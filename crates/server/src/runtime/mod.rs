@@ -13,6 +13,7 @@ mod audit;
 mod auth;
 #[cfg_attr(not(feature = "backup"), path = "disabled/backup.rs")]
 mod backup;
+pub mod check;
 mod clock;
 pub mod core;
 mod corruption;

@@ -93,25 +93,10 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
         single_threaded().map_err(|e| Fatal::Io(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
 
-    let is_duplicate =
-        |url: &&Url| config.listen_client_urls.iter().any(|other| same_address(url, other));
-    if let Some(url) = config.listen_client_http_urls.iter().find(is_duplicate) {
-        return Err(Fatal::Config(format!(
-            "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
-             {url}"
-        )));
-    }
-
-    // Bind each distinct address once.
     let mut listeners = Vec::new();
     let mut sockets = Vec::new();
     let mut chosen_ports = Vec::new();
-    let groups = client_addresses(config);
-    let addresses = groups
-        .iter()
-        .flat_map(|(urls, services)| distinct(urls).map(|url| (*urls, url, *services)));
-    for (urls, url, services) in addresses {
-        let security = security(config, urls, (url, services), credentials)?;
+    for (url, services, security) in plan_client_listeners(config, credentials)? {
         let (address, listener) = match url.socket_path() {
             Some(path) => {
                 let listener = bind_unix(&path).map_err(|e| bind_failed("unix", &path, &e))?;
@@ -134,6 +119,42 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
 
     drop(_entered);
     Ok(Listeners { runtime, listeners, sockets, chosen_ports })
+}
+
+/// Returns each distinct client and metrics address, with its services and its TLS policy.
+fn plan_client_listeners<'a>(
+    config: &'a Config,
+    credentials: &Credentials,
+) -> Result<Vec<(&'a Url, Protocols, Security)>, Fatal> {
+    let is_duplicate =
+        |url: &&Url| config.listen_client_urls.iter().any(|other| same_address(url, other));
+    if let Some(url) = config.listen_client_http_urls.iter().find(is_duplicate) {
+        return Err(Fatal::Config(format!(
+            "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
+             {url}"
+        )));
+    }
+
+    let mut planned = Vec::new();
+    for (urls, services) in client_addresses(config) {
+        for url in distinct(urls) {
+            planned.push((url, services, security(config, urls, (url, services), credentials)?));
+        }
+    }
+    Ok(planned)
+}
+
+/// Prepares all listeners as a start does, but binds none.
+///
+/// # Errors
+/// Two URLs conflict, or a TLS URL has no certificate.
+pub fn check_listeners(config: &Config, credentials: &Credentials) -> Result<(), Fatal> {
+    plan_client_listeners(config, credentials)?;
+
+    for url in config.listen_peer_urls.iter().filter(|url| url.is_tls()) {
+        credentials.peer_acceptor(config, url)?;
+    }
+    Ok(())
 }
 
 /// Returns whether two URLs have the same listen address.

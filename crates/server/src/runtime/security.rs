@@ -26,14 +26,33 @@ pub struct Credentials {
     pub connector: Arc<dyn rafthttp::Connector>,
 }
 
+/// What happens to a self-signed certificate that has to be generated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SelfSigned {
+    Save,
+    KeepInMemory,
+}
+
 impl Credentials {
     /// Loads the TLS files, generating self-signed certificates if auto TLS is enabled.
     ///
     /// # Errors
     /// A file is missing, or a certificate and key do not match.
     pub fn open(config: &Config) -> Result<Credentials, Fatal> {
-        let clients = client_settings(config)?;
-        let peers = peer_settings(config)?;
+        Credentials::load(config, SelfSigned::Save)
+    }
+
+    /// Like [`Credentials::open`], but keeps new self-signed certificates in memory.
+    ///
+    /// # Errors
+    /// A file is missing, or a certificate and key do not match.
+    pub fn open_read_only(config: &Config) -> Result<Credentials, Fatal> {
+        Credentials::load(config, SelfSigned::KeepInMemory)
+    }
+
+    fn load(config: &Config, self_signed: SelfSigned) -> Result<Credentials, Fatal> {
+        let clients = client_settings(config, self_signed)?;
+        let peers = peer_settings(config, self_signed)?;
 
         let urls = [
             &config.listen_client_urls,
@@ -196,7 +215,7 @@ fn local_address(config: &Config) -> Option<IpAddr> {
     found
 }
 
-fn client_settings(config: &Config) -> Result<Settings, Fatal> {
+fn client_settings(config: &Config, self_signed: SelfSigned) -> Result<Settings, Fatal> {
     let settings = Settings {
         cert: config.cert_file.clone(),
         key: config.key_file.clone(),
@@ -223,14 +242,19 @@ fn client_settings(config: &Config) -> Result<Settings, Fatal> {
     let settings = if settings.trusted_ca.is_empty() {
         without_verification(config, &settings, "client")
     } else {
+        warn!(
+            hint = "give each client a certificate from that CA, or remove --trusted-ca-file",
+            "requiring client certificates, although Go etcd ignores --trusted-ca-file with \
+             --auto-tls"
+        );
         settings
     };
 
     let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
-    with_self_signed(config, settings, "client", &urls)
+    with_self_signed(config, settings, "client", &urls, self_signed)
 }
 
-fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
+fn peer_settings(config: &Config, self_signed: SelfSigned) -> Result<Settings, Fatal> {
     // As in Go etcd, SRV discovery without a trusted CA verifies peer certificates against the
     // discovery domain. This applies only to the first start, because members know each other's
     // addresses afterward.
@@ -260,7 +284,7 @@ fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
     }
 
     let settings = without_verification(config, &settings, "peer");
-    with_self_signed(config, settings, "peer", &config.listen_peer_urls)
+    with_self_signed(config, settings, "peer", &config.listen_peer_urls, self_signed)
 }
 
 fn common_tls_settings(config: &Config) -> Settings {
@@ -296,13 +320,18 @@ fn with_self_signed(
     settings: Settings,
     dir: &str,
     urls: &[Url],
+    self_signed: SelfSigned,
 ) -> Result<Settings, Fatal> {
     let hosts: Vec<String> = urls.iter().map(|url| url.host.clone()).collect();
     let dir = config.data_path().join("fixtures").join(dir);
+    let years = config.self_signed_cert_validity;
 
-    let generated =
-        self_signed_cert(&dir, &hosts, config.self_signed_cert_validity).map_err(Fatal::Config)?;
+    if self_signed == SelfSigned::KeepInMemory {
+        let pem = tls::self_signed_pem(&dir, &hosts, years).map_err(Fatal::Config)?;
+        return Ok(Settings { pem, skip_verify: true, ..settings });
+    }
 
+    let generated = self_signed_cert(&dir, &hosts, years).map_err(Fatal::Config)?;
     let cert = generated.cert.display().to_string();
     let key = generated.key.display().to_string();
     Ok(Settings { cert, key, skip_verify: true, ..settings })
@@ -378,8 +407,8 @@ mod tests {
             ..Settings::default()
         };
 
-        assert_eq!(client_settings(&config).unwrap(), expected);
-        assert_eq!(peer_settings(&config).unwrap(), expected);
+        assert_eq!(client_settings(&config, SelfSigned::Save).unwrap(), expected);
+        assert_eq!(peer_settings(&config, SelfSigned::Save).unwrap(), expected);
     }
 
     #[test]

@@ -525,7 +525,7 @@ fn finish_shutdown(
 }
 
 /// Returns the server-side request timeout (etcd `ReqTimeout`).
-fn request_timeout(config: &Config) -> Duration {
+pub(super) fn request_timeout(config: &Config) -> Duration {
     Duration::from_secs(5) + 2 * Duration::from_millis(config.election_timeout)
 }
 
@@ -580,7 +580,7 @@ fn start_member(
     // Open the member's files, and repair them if that fails and the operator wants it.
     let booting = Instant::now();
     let (mut member, wal, warnings) = match Member::boot(boot.clone()) {
-        Err(error) if has_wal && Repair::applies_to(&error) && Repair::is_requested(&boot) => {
+        Err(error) if has_wal && wants_repair(&boot, &error) => {
             let plan = repair::begin(config, &boot, clock)?;
             let server = Arc::new(StartupServer::new(plan.status().encode().into(), true));
             let run = || repair::run(&plan, &boot, connector, clock, error);
@@ -600,7 +600,24 @@ fn start_member(
         booted => booted?,
     };
 
-    join::finish(config, start.changes, &mut member);
+    finish_boot(config, start.changes, &mut member, warnings);
+    Ok(Some(Started { member, wal, pending_io, remotes: start.remotes, collector, booting }))
+}
+
+/// Returns whether a start that has failed with `error` continues with a repair.
+pub(super) fn wants_repair(boot: &BootConfig, error: &Fatal) -> bool {
+    Repair::applies_to(error) && Repair::is_requested(boot)
+}
+
+/// Tells the member how it has joined, and logs the `warnings` of its boot and those about its
+/// settings.
+pub(super) fn finish_boot(
+    config: &Config,
+    changes: join::OwnChanges,
+    member: &mut Member<Responder>,
+    warnings: Vec<String>,
+) {
+    join::finish(config, changes, member);
     for warning in warnings {
         warn!("{warning}");
     }
@@ -614,18 +631,10 @@ fn start_member(
              use peer TLS with a CA that signs no client certificates, or --peer-cert-allowed-cn"
         );
     }
-
-    Ok(Some(Started { member, wal, pending_io, remotes: start.remotes, collector, booting }))
 }
 
-/// Determines the cluster for a new WAL. The inner error matters only if one is needed.
-fn resolve_cluster(
-    config: &Config,
-    credentials: &Credentials,
-    peer_listeners: &[net::PeerListener<'_>],
-    has_wal: bool,
-) -> Result<Result<join::Bootstrap, String>, Fatal> {
-    let connector = &credentials.connector;
+/// Checks that `--restore-url` fits the state of the data directory.
+pub(super) fn check_restore(config: &Config, has_wal: bool) -> Result<(), Fatal> {
     if has_wal && !config.restore_url.is_empty() {
         warn!(
             "restore-url" = config.restore_url,
@@ -643,6 +652,18 @@ fn resolve_cluster(
             staging.display()
         )));
     }
+    Ok(())
+}
+
+/// Determines the cluster for a new WAL. The inner error matters only if one is needed.
+fn resolve_cluster(
+    config: &Config,
+    credentials: &Credentials,
+    peer_listeners: &[net::PeerListener<'_>],
+    has_wal: bool,
+) -> Result<Result<join::Bootstrap, String>, Fatal> {
+    let connector = &credentials.connector;
+    check_restore(config, has_wal)?;
 
     if has_wal || !join::is_automatic(config) {
         let resolve = || join::resolve(config, connector);
@@ -676,7 +697,7 @@ fn wall_ms() -> Result<u64, Fatal> {
 }
 
 /// Translates the configuration into the settings with which the member opens its files.
-fn boot_config(
+pub(super) fn boot_config(
     config: &Config,
     initial: Result<InitialCluster, String>,
     clock: Clock,

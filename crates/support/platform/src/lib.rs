@@ -17,14 +17,15 @@ mod portable;
 mod memory;
 mod signals;
 
-pub use memory::{memory_limit, resident_bytes};
+pub use memory::{memory_limit, resident_bytes, volunteer_for_oom_kill};
 pub use native::*;
 pub use signals::{is_signal_ignored, with_signals_blocked};
 
-use rustix::fs::FlockOperation;
+use rustix::fs::{Access, FlockOperation};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::File;
 use std::io;
+use std::path::Path;
 
 /// The name of the operating system, as Go's `GOOS` spells it.
 pub const GOOS: &str = if cfg!(target_os = "macos") { "darwin" } else { std::env::consts::OS };
@@ -55,6 +56,31 @@ pub fn raise_file_limit() -> io::Result<()> {
         set(Some(file_limit().max(MACOS_OPEN_MAX)))?;
     }
     Ok(())
+}
+
+/// Checks that this process may change the file or directory at `path`, without opening it.
+///
+/// # Errors
+/// The path does not exist, its permissions forbid writing, or its file system is read-only.
+pub fn check_write_access(path: &Path) -> io::Result<()> {
+    Ok(rustix::fs::access(path, Access::WRITE_OK)?)
+}
+
+/// Checks that this process may append to the file at `path`, or else create it.
+///
+/// # Errors
+/// Returns the error that opening the file would give.
+pub fn check_append_access(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return Err(rustix::io::Errno::ISDIR.into());
+    }
+
+    match check_write_access(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            check_write_access(&path.with_file_name("."))
+        }
+        result => result,
+    }
 }
 
 /// Calls `flock`. Returns `false` if another handle holds a conflicting lock.

@@ -19,6 +19,12 @@ pub fn resident_bytes() -> Option<u64> {
     Some(resident.saturating_sub(file_backed) * rustix::param::page_size() as u64)
 }
 
+/// Makes Linux kill this process first when memory runs out. It is for tools that run beside a
+/// member, so that they cannot get that member killed.
+pub fn volunteer_for_oom_kill() {
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+}
+
 fn limit_from(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));

@@ -81,6 +81,21 @@ impl Drop for CloseGuard {
     }
 }
 
+/// Checks that the audit log, if there is one, could be opened.
+///
+/// # Errors
+/// The file cannot be written or created.
+pub fn check_path(config: &Config) -> Result<(), Fatal> {
+    match config.audit_log_path.as_str() {
+        "" => Ok(()),
+        path => platform::check_append_access(path.as_ref()).map_err(|e| open_error(path, &e)),
+    }
+}
+
+fn open_error(path: &str, e: &io::Error) -> Fatal {
+    Fatal::Config(format!("cannot open --audit-log-path {path}: {}", format_os_error(e)))
+}
+
 impl AuditLog {
     /// Opens `--audit-log-path` and starts the writer, if that flag is set.
     ///
@@ -92,9 +107,7 @@ impl AuditLog {
             return Ok(None);
         }
 
-        let failed = |e: io::Error| {
-            Fatal::Config(format!("cannot open --audit-log-path {path}: {}", format_os_error(&e)))
-        };
+        let failed = |e: io::Error| open_error(path, &e);
 
         tracing::info!(path, "opening the audit log; a pipe blocks until it has a reader");
         let file = AuditFile::open(path.as_ref(), config.audit_rotation()).map_err(failed)?;

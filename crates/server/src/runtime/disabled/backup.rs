@@ -32,6 +32,10 @@ pub fn start(
     Ok(None)
 }
 
+pub fn check(_config: &Config) -> Result<(), Infallible> {
+    Ok(())
+}
+
 pub fn restore(
     _config: &Config,
     _initial: &InitialCluster,
