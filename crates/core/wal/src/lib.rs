@@ -22,6 +22,7 @@
 
 mod durability;
 mod error;
+mod follow;
 mod inspect;
 mod lookup;
 mod record;
@@ -34,6 +35,7 @@ mod writer;
 
 pub use durability::Loss;
 pub use error::WalError;
+pub use follow::{Follower, Gap, read_metadata};
 pub use inspect::{InspectedRecord, RecordContent, WalEnd, inspect};
 pub use lookup::{Bookmark, Found, Lookup};
 pub use replay::{Replay, exists, read_between, valid_snapshots};

@@ -45,7 +45,7 @@ impl Location<'_> {
         Ok(())
     }
 
-    fn corrupt(&self, e: &Malformed) -> WalError {
+    pub(crate) fn corrupt(&self, e: &Malformed) -> WalError {
         WalError::corrupt(self.path, self.offset, e.to_string())
     }
 }
