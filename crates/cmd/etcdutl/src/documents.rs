@@ -8,8 +8,8 @@ const PAGE: Page = Page {
     description: &[
         "Operates on database snapshots and on the files of stopped members. It restores and \
          inspects snapshots, defragments, migrates and hashes data directories, inspects database \
-         pages, recovers a cluster that has lost its quorum, and resets the root password. Use \
-         etcdctl for a running cluster.",
+         pages, recovers a cluster that has lost its quorum, and resets the root password. The \
+         shadow command reads beside a running member; otherwise use etcdctl for a running cluster.",
         "A command waits up to --timeout for the database file lock, and fails if a server still \
          holds it. Read-only commands do not modify any file. Progress is logged to standard \
          error.",
@@ -26,6 +26,7 @@ const PAGE: Page = Page {
             "An invalid file, an I/O error or an invalid command line. Standard error gives the \
              reason.",
         ),
+        ("3", "A shadow has found no unexplained difference, but has not compared the whole log."),
         ("4", "Unsupported output format."),
         ("128", "Invalid arguments."),
     ],

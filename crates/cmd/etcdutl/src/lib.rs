@@ -1,7 +1,7 @@
 //! `etcdutl`, the offline administration tool.
 //!
-//! * `status`, `hashkv`, `restore`, `split`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` and
-//!   `check` implement the commands listed in [`PROGRAM`].
+//! * `status`, `hashkv`, `restore`, `split`, `defrag`, `migrate`, `recover`, `auth`, `bbolt`,
+//!   `check` and `shadow` implement the commands listed in [`PROGRAM`].
 //! * [`dump`] implements the `etcd-dump-logs` program.
 //! * [`snapshot_status`] and [`snapshot_restore`] also back the two legacy `etcdctl snapshot`
 //!   commands.
@@ -33,6 +33,7 @@ mod migrate;
 mod pages;
 mod recover;
 mod restore;
+mod shadow;
 mod split;
 mod status;
 mod steps;
@@ -113,6 +114,7 @@ const COMMANDS: &[Command] = &[
         run: Some(undo_repair::run),
         ..Command::EMPTY
     },
+    shadow::COMMAND,
     Command {
         usage: "defrag",
         short: "Defragments the storage of the etcd",

@@ -129,6 +129,12 @@ impl PendingDeltas {
         self.deltas.last().is_some_and(|last| last.point.position > point.position)
     }
 
+    /// Returns the writes to all buckets other than `key`, in order.
+    pub fn into_metadata_writes(self) -> Vec<Write> {
+        let writes = self.deltas.into_iter().flat_map(|delta| delta.writes);
+        writes.filter(|write| write.bucket != schema::KEY).collect()
+    }
+
     /// Returns the complete deltas. This copies all values.
     pub fn encode(mut self) -> Vec<Delta> {
         let writes = self.deltas.iter_mut().flat_map(|delta| &mut delta.writes);

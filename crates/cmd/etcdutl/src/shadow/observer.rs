@@ -1,0 +1,360 @@
+//! The shadow's requests to the member: Status, serializable ranges, HashKV and one watch. None of
+//! them adds an entry to the log.
+//!
+//! They run on a thread of their own, so that a slow member does not keep the shadow from following
+//! the WAL.
+
+use super::settings::Load;
+use api::pb::etcdserverpb as pb;
+use api::pb::mvccpb::{Event, KeyValue};
+use api::version::Version;
+use api::{Identity, LogIndex, Revision};
+use bytes::Bytes;
+use client::Client;
+use prost::Message as _;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
+use store::Applied;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Number of entries that the shadow may be behind for a comparison to be useful. Otherwise the
+/// member may have compacted the revision, and its events would pile up.
+pub const LAG_MAX: u64 = 20_000;
+/// Maximum number of keys in a sampled range.
+const SAMPLE_KEYS_MAX: i64 = 500;
+/// Time after which a HashKV call is given up.
+const HASH_TIMEOUT: Duration = Duration::from_secs(600);
+/// As a range's start, the first key. As its end, no upper bound.
+const ZERO: Bytes = Bytes::from_static(b"\0");
+
+/// Keys that one Txn has deleted and put again, with its revision. They must not be read: Go etcd
+/// loses such a key if it compacts at exactly that revision, and then crashes on the next read.
+pub type UnsafeKeys = BTreeMap<Bytes, Revision>;
+
+/// The shadow's latest state.
+#[derive(Clone)]
+pub struct Published {
+    /// The consistent index of the snapshot file that it has come from.
+    pub base: LogIndex,
+    pub applied: Arc<Applied>,
+    pub unsafe_keys: UnsafeKeys,
+}
+
+pub enum Observation {
+    Status {
+        commit: LogIndex,
+        version: Option<Version>,
+    },
+    /// A request has failed.
+    Failure(String),
+    /// The member's events of one revision.
+    Events(Vec<Event>),
+    Sample(Box<Sample>),
+}
+
+/// The comparison of one of the shadow's states with the member's at the same revision.
+pub struct Sample {
+    pub base: LogIndex,
+    pub index: LogIndex,
+    pub revision: Revision,
+    /// Whether the member was still at that revision. The entries after the revision's own have
+    /// then written nothing there either.
+    pub is_current: bool,
+    pub result: SampleResult,
+}
+
+pub enum SampleResult {
+    SameRange {
+        keys: usize,
+    },
+    DifferentRange {
+        ours: Option<KeyValue>,
+        theirs: Option<KeyValue>,
+    },
+    /// The hash covers the live keys, and all changes after the compaction.
+    SameHash {
+        compacted: Revision,
+    },
+    DifferentHash,
+}
+
+/// Returns a client for the endpoint that belongs to `member`, and checks that it may read.
+pub async fn connect(config: client::Config, member: Identity) -> Result<Client, String> {
+    let client = Client::new(&config).map_err(|e| e.to_string())?;
+
+    let mut reasons = String::new();
+    for endpoint in &config.endpoints {
+        let client = client.with_endpoint(endpoint);
+        let read_all = client.get(ZERO).onward().serializable().with(|range| {
+            // No key has been created at revision 1, so the member has no values to read.
+            range.revision = 1;
+            range.count_only = true;
+        });
+
+        let reason = match status(&client, member).await {
+            Ok(_) => match read_all.await {
+                Err(e) if !e.is(&api::Error::Compacted) => format!("cannot read all keys: {e}"),
+                _ => return Ok(client),
+            },
+            Err(reason) => reason,
+        };
+        reasons += &format!("\n{endpoint}: {reason}");
+    }
+
+    Err(format!(
+        "cannot reach member {:x}; check --endpoints, and pass the TLS files and the user that \
+         etcdctl needs{reasons}",
+        member.member_id
+    ))
+}
+
+async fn status(client: &Client, member: Identity) -> Result<pb::StatusResponse, String> {
+    let status = client.status().await.map_err(|e| e.to_string())?;
+
+    let header = status.header.unwrap_or_default();
+    if (header.cluster_id, header.member_id) != (member.cluster_id.0, member.member_id.0) {
+        return Err(format!(
+            "it is member {:x} of cluster {:x}",
+            header.member_id, header.cluster_id
+        ));
+    }
+    Ok(status)
+}
+
+/// Returns a request that reads `[key, range_end)` at `revision` without involving raft.
+pub fn range_at(key: Bytes, range_end: Bytes, revision: Revision) -> pb::RangeRequest {
+    pb::RangeRequest {
+        key,
+        range_end,
+        revision: revision.0,
+        serializable: true,
+        ..Default::default()
+    }
+}
+
+pub struct Observer {
+    pub client: Client,
+    pub member: Identity,
+    pub load: Load,
+    /// `None` while the shadow waits for a snapshot file.
+    pub latest: watch::Receiver<Option<Published>>,
+    /// Observations are dropped while this queue is full, and what they cover is not compared.
+    pub observations: SyncSender<Observation>,
+}
+
+impl Observer {
+    /// Compares the shadow with the member for as long as the future is polled.
+    pub async fn run(self) {
+        let (is_caught_up, may_watch) = watch::channel(false);
+        tokio::join!(self.sample(is_caught_up), self.watch(may_watch));
+    }
+
+    fn send(&self, observation: Observation) {
+        let _ = self.observations.try_send(observation);
+    }
+
+    async fn sample(&self, is_caught_up: watch::Sender<bool>) {
+        let mut next_key = ZERO;
+        let mut last_hash: Option<Instant> = None;
+
+        loop {
+            // Take the shadow's state first, so that the member has usually reached it.
+            let latest = self.latest.borrow().clone();
+            let status = status(&self.client, self.member).await;
+            self.send(match &status {
+                Ok(status) => Observation::Status {
+                    commit: LogIndex(status.raft_index),
+                    version: Version::parse(&status.version),
+                },
+                Err(reason) => Observation::Failure(format!("Status: {reason}")),
+            });
+
+            let pair = latest.zip(status.ok());
+            let is_near = |(ours, theirs): &(Published, pb::StatusResponse)| {
+                theirs.raft_index <= ours.applied.index().0 + LAG_MAX
+            };
+            let pair = pair.filter(is_near);
+            is_caught_up.send_replace(pair.is_some());
+
+            if let Some((ours, theirs)) = pair
+                && theirs.raft_applied_index >= ours.applied.index().0
+            {
+                let result = self.compare_range(&ours, &mut next_key).await;
+                self.report(&ours, &theirs, "Range", result);
+
+                // The first hash should cover some entries, and not only the snapshot file.
+                let is_due = |interval| last_hash.is_none_or(|last| last.elapsed() >= interval);
+                if self.load.hash_interval.is_some_and(is_due) && ours.applied.index() > ours.base {
+                    let result = self.compare_hash(ours.applied.clone(), &mut last_hash).await;
+                    self.report(&ours, &theirs, "HashKV", result);
+                }
+            }
+
+            sleep(self.load.interval).await;
+        }
+    }
+
+    /// Sends the outcome of a comparison. `Ok(None)` means that there was nothing to compare.
+    fn report(
+        &self,
+        ours: &Published,
+        theirs: &pb::StatusResponse,
+        method: &str,
+        outcome: Result<Option<SampleResult>, client::Error>,
+    ) {
+        let revision = ours.applied.revision();
+        let result = match outcome {
+            Ok(Some(result)) => result,
+            Ok(None) => return,
+            // The member is ahead, and has compacted the revision.
+            Err(e) if e.is(&api::Error::Compacted) => return,
+            Err(e) => return self.send(Observation::Failure(format!("{method}: {e}"))),
+        };
+
+        self.send(Observation::Sample(Box::new(Sample {
+            base: ours.base,
+            index: ours.applied.index(),
+            revision,
+            is_current: theirs.header.is_some_and(|header| header.revision == revision.0),
+            result,
+        })));
+    }
+
+    /// Compares the keys from `next_key` on, and moves it past them. Consecutive ranges adjoin, so
+    /// they also find keys that only the member has.
+    async fn compare_range(
+        &self,
+        ours: &Published,
+        next_key: &mut Bytes,
+    ) -> Result<Option<SampleResult>, client::Error> {
+        if self.load.range_bytes == 0 {
+            return Ok(None);
+        }
+
+        while ours.unsafe_keys.contains_key(next_key) {
+            *next_key = [next_key, &ZERO[..]].concat().into();
+        }
+
+        let Ok(request) = self.plan_range(ours, next_key.clone()) else { return Ok(None) };
+        let Ok(expected) = ours.applied.range(&request) else { return Ok(None) };
+        *next_key = request.range_end.clone();
+        let actual = self.client.send(request).await?;
+
+        let keys = expected.kvs.len().max(actual.kvs.len());
+        Ok(Some(match (0..keys).find(|n| expected.kvs.get(*n) != actual.kvs.get(*n)) {
+            None => SampleResult::SameRange { keys },
+            Some(n) => SampleResult::DifferentRange {
+                ours: expected.kvs.get(n).cloned(),
+                theirs: actual.kvs.get(n).cloned(),
+            },
+        }))
+    }
+
+    /// Returns a range from `start` that fits the limits. It needs an end as well as a limit,
+    /// because Go etcd counts all keys up to the end.
+    fn plan_range(
+        &self,
+        state: &Published,
+        start: Bytes,
+    ) -> Result<pb::RangeRequest, store::Error> {
+        let ours = &state.applied;
+        let next_unsafe = state.unsafe_keys.range(start.clone()..).next();
+        let end = next_unsafe.map_or(ZERO, |(key, _)| key.clone());
+
+        let rest = range_at(start, end.clone(), ours.revision());
+        let listing =
+            pb::RangeRequest { limit: SAMPLE_KEYS_MAX + 1, keys_only: true, ..rest.clone() };
+        let keys = ours.range(&listing)?.kvs;
+
+        let mut bytes = 0;
+        let mut count = 0;
+        while count < keys.len().min(SAMPLE_KEYS_MAX as usize) && bytes < self.load.range_bytes {
+            bytes += ours.pair_size(&keys[count].key).unwrap_or(0);
+            count += 1;
+        }
+
+        let range_end = keys.get(count).map_or(end, |next| next.key.clone());
+        Ok(pb::RangeRequest { range_end, limit: count as i64 + 1, ..rest })
+    }
+
+    /// Compares the hashes. Updates `last_hash` unless the member has not read its database.
+    async fn compare_hash(
+        &self,
+        ours: Arc<Applied>,
+        last_hash: &mut Option<Instant>,
+    ) -> Result<Option<SampleResult>, client::Error> {
+        // Without a live key, Go etcd's hash depends on how far its compaction has come.
+        let all_keys =
+            pb::RangeRequest { count_only: true, ..range_at(ZERO, ZERO, ours.revision()) };
+        if !ours.range(&all_keys).is_ok_and(|all| all.count > 0) {
+            return Ok(None);
+        }
+
+        let revision = ours.revision();
+        let theirs = self.client.hash_kv(revision.0).timeout(HASH_TIMEOUT).await;
+        if !theirs.as_ref().is_err_and(|e| e.is(&api::Error::Compacted)) {
+            *last_hash = Some(Instant::now());
+        }
+
+        let theirs = theirs?;
+        let hashing = tokio::task::spawn_blocking(move || ours.hash_kv(revision, &|_| ()));
+        let Ok(Ok(ours)) = hashing.await else { return Ok(None) };
+
+        if ours.compact_revision.0 != theirs.compact_revision {
+            return Ok(None);
+        }
+        Ok(Some(match ours.hash == theirs.hash {
+            true => SampleResult::SameHash { compacted: ours.compact_revision },
+            false => SampleResult::DifferentHash,
+        }))
+    }
+
+    /// Watches all keys while the shadow is caught up, and until the limit of an interval is used.
+    ///
+    /// A new watch always starts at the member's current revision, because Go etcd reads its
+    /// history repeatedly for one that starts in the past. Only after a brief disconnection does
+    /// the client resume where it was.
+    async fn watch(&self, mut is_caught_up: watch::Receiver<bool>) {
+        let mut open = None;
+
+        while is_caught_up.wait_for(|is_caught_up| *is_caught_up).await.is_ok() {
+            let interval_end = Instant::now() + self.load.interval;
+            let mut bytes = 0;
+
+            while bytes < self.load.watch_bytes && *is_caught_up.borrow() {
+                let all_keys =
+                    pb::WatchCreateRequest { key: ZERO, range_end: ZERO, ..Default::default() };
+                let watch = open.get_or_insert_with(|| self.client.watch_with(all_keys));
+
+                let events = match timeout_at(interval_end, watch.next_events()).await {
+                    Ok(Ok(events)) => events,
+                    Ok(Err(_)) => {
+                        open = None;
+                        break;
+                    }
+                    Err(_) => break,
+                };
+
+                bytes += events.iter().map(|event| event.encoded_len() as u64).sum::<u64>();
+                for revision in events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
+                    self.send(Observation::Events(revision.to_vec()));
+                }
+                if Instant::now() >= interval_end {
+                    break;
+                }
+            }
+
+            if bytes >= self.load.watch_bytes || !*is_caught_up.borrow() {
+                open = None;
+            }
+            tokio::time::sleep_until(interval_end).await;
+        }
+    }
+}
+
+pub fn revision_of(event: &Event) -> Revision {
+    Revision(event.kv.as_ref().map_or(0, |kv| kv.mod_revision))
+}

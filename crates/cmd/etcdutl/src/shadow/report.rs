@@ -1,0 +1,249 @@
+//! What a shadow has compared and found, as a progress line, as metrics and as the final report.
+//!
+//! Only [`Difference::data`] holds keys, values or names. The rest can be published.
+
+use super::journal::{Deliberate, KindName, Scope, Suspects};
+use super::observer::LAG_MAX;
+use api::LogIndex;
+use api::version::Version;
+use gocompat::{format_bytes, format_duration};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+/// Exit code if no unexplained difference was found, but the comparison is incomplete.
+const EXIT_INCOMPLETE: u8 = 3;
+/// Number of suspects that are listed one by one.
+const SUSPECTS_SHOWN: usize = 5;
+
+#[derive(Debug)]
+pub struct Difference {
+    what: String,
+    /// The keys and values on both sides.
+    data: String,
+    pub suspects: Suspects,
+    pub deliberate: Option<Deliberate>,
+}
+
+impl Difference {
+    /// Creates a difference, which is deliberate if that of any suspect is.
+    pub fn new(what: String, data: String, suspects: Suspects) -> Difference {
+        let deliberate = suspects.steps.iter().find_map(|step| step.deliberate);
+        Difference { what, data, suspects, deliberate }
+    }
+
+    pub fn describe(&self, shows_data: bool) -> String {
+        let Suspects { indexes, steps } = &self.suspects;
+        let listed: Vec<String> = steps
+            .iter()
+            .take(SUSPECTS_SHOWN + 1)
+            .map(|step| format!("{} ({})", step.index, step.kind.0))
+            .collect();
+
+        let cause = match listed.len() {
+            _ if indexes.is_empty() => "the snapshot file, which differs from the member".into(),
+            1 => format!("entry {}", listed[0]),
+            2..=SUSPECTS_SHOWN => format!("one of the entries {}", listed.join(", ")),
+            _ => format!("one of the entries from {} to {}", indexes.start(), indexes.end()),
+        };
+        let mut text = format!("{}, because of {cause}", self.what);
+
+        if let Some(deliberate) = self.deliberate {
+            let _ =
+                write!(text, "\n  This is deliberate; see \"{}\" in COMPAT.md.", deliberate.case());
+        }
+        if shows_data && !self.data.is_empty() {
+            let _ = write!(text, "\n  {}", self.data);
+        }
+        text
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct KindCounts {
+    applied: u64,
+    compared: u64,
+}
+
+/// How far the shadow has come in the member's log.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Position {
+    /// The member's commit index, as of its last Status response.
+    pub committed: LogIndex,
+    pub applied: LogIndex,
+    /// The newest entry whose effect on the keys has been compared.
+    pub compared: LogIndex,
+    pub is_waiting_for_snapshot: bool,
+}
+
+#[derive(Debug, Default)]
+pub struct Report {
+    pub version: Option<Version>,
+    pub position: Position,
+    kinds: BTreeMap<KindName, KindCounts>,
+    pub events: u64,
+    pub ranges: u64,
+    pub range_keys: u64,
+    pub hashes: u64,
+    pub snapshots: u64,
+    pub failed_requests: u64,
+    /// Whether a request has failed since the last Status response.
+    pub is_member_unreachable: bool,
+    pub differences: Vec<Difference>,
+    /// The last entry before each gap, and its cause.
+    pub gaps: Vec<(LogIndex, String)>,
+    /// CPU time for reading the WAL, applying, compacting and flushing.
+    pub apply_cpu: Duration,
+    pub peak_memory_bytes: u64,
+    pub peak_disk_bytes: u64,
+}
+
+impl Report {
+    pub fn count_applied(&mut self, kind: KindName) {
+        self.kinds.entry(kind).or_default().applied += 1;
+    }
+
+    pub fn count_compared(&mut self, kind: KindName) {
+        self.kinds.entry(kind).or_default().compared += 1;
+    }
+
+    fn compared_entries(&self) -> u64 {
+        self.kinds.values().map(|counts| counts.compared).sum()
+    }
+
+    fn unexplained(&self) -> usize {
+        self.differences.iter().filter(|difference| difference.deliberate.is_none()).count()
+    }
+
+    /// Returns the exit code, and the sentence that it stands for.
+    pub fn verdict(&self) -> (u8, &'static str) {
+        let Position { committed, compared, .. } = self.position;
+
+        if self.unexplained() > 0 {
+            (1, "oxetcd differs from Go etcd. Please report this as a bug.")
+        } else if self.compared_entries() == 0 {
+            (EXIT_INCOMPLETE, "No entry was compared.")
+        } else if self.is_member_unreachable || committed > compared + LAG_MAX {
+            (EXIT_INCOMPLETE, "No unexplained difference, but the comparisons had stopped.")
+        } else if !self.gaps.is_empty() || !self.differences.is_empty() {
+            (EXIT_INCOMPLETE, "No unexplained difference, but parts of the log were not compared.")
+        } else {
+            (0, "oxetcd agreed with Go etcd in every comparison.")
+        }
+    }
+
+    pub fn progress(&self) -> String {
+        let Position { committed, applied, compared, is_waiting_for_snapshot } = self.position;
+        let state = if is_waiting_for_snapshot {
+            "waiting for a newer snapshot file".to_owned()
+        } else if self.kinds.is_empty() && committed < applied {
+            format!("but the snapshot file is at {applied}; it may be from before a restore")
+        } else {
+            format!("applied {applied}, compared {compared}")
+        };
+
+        format!(
+            "member at entry {committed}, {state}; differences: {}, gaps: {}",
+            self.differences.len(),
+            self.gaps.len()
+        )
+    }
+
+    /// Returns the final report of a shadow that has run for `elapsed`.
+    pub fn summary(&self, elapsed: Duration, shows_data: bool) -> String {
+        let version =
+            self.version.map_or("of unknown version".into(), |version| version.to_string());
+        let mut text = format!(
+            "oxetcd {} followed etcd {version} for {}.\n\n",
+            env!("CARGO_PKG_VERSION"),
+            format_duration(Duration::from_secs(elapsed.as_secs()))
+        );
+
+        let _ = writeln!(text, "{:<26}{:>12}{:>12}", "Entries", "applied", "compared");
+        for (kind, KindCounts { applied, compared }) in &self.kinds {
+            let is_comparable = kind.scope() != Scope::NotCompared;
+            let compared = if is_comparable { compared.to_string() } else { "-".into() };
+            let _ = writeln!(text, "{:<26}{applied:>12}{compared:>12}", kind.0);
+        }
+
+        let Position { committed, compared, applied, .. } = self.position;
+        let _ = write!(
+            text,
+            "\nEqual watch events: {}; ranges: {} ({} keys); hashes: {}.\n\
+             Snapshot files with equal leases, users and roles: {}.\n\
+             Entries at the end that are not yet compared: {}. Failed requests: {}.\n\
+             Applying took {} of CPU time, {} of memory and {} of disk.\n\n",
+            self.events,
+            self.ranges,
+            self.range_keys,
+            self.hashes,
+            self.snapshots,
+            committed.max(applied).0.saturating_sub(compared.0),
+            self.failed_requests,
+            format_duration(Duration::from_millis(self.apply_cpu.as_millis() as u64)),
+            format_bytes(self.peak_memory_bytes),
+            format_bytes(self.peak_disk_bytes),
+        );
+
+        for (index, cause) in &self.gaps {
+            let _ = writeln!(text, "Gap after entry {index}: {cause}");
+        }
+        for difference in &self.differences {
+            let _ = writeln!(text, "Difference: {}", difference.describe(shows_data));
+        }
+
+        let (_, verdict) = self.verdict();
+        text + verdict + "\nA shadow does not test oxetcd's raft, network or latency.\n"
+    }
+
+    /// Returns the metrics in Prometheus' text format.
+    pub fn metrics(&self) -> String {
+        let mut text = String::new();
+        let mut add = |name: &str, help: &str, samples: &[(String, u64)]| {
+            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+            let _ = writeln!(text, "# HELP oxetcd_shadow_{name} {help}");
+            let _ = writeln!(text, "# TYPE oxetcd_shadow_{name} {kind}");
+
+            for (labels, value) in samples {
+                let _ = writeln!(text, "oxetcd_shadow_{name}{labels} {value}");
+            }
+        };
+        let single = |value: u64| [(String::new(), value)];
+        let labeled =
+            |label: &str, text: &str, value: u64| (format!("{{{label}=\"{text}\"}}"), value);
+        let by_kind = |count: fn(&KindCounts) -> u64| -> Vec<_> {
+            self.kinds.iter().map(|(kind, counts)| labeled("kind", kind.0, count(counts))).collect()
+        };
+
+        let Position { committed, applied, compared, is_waiting_for_snapshot } = self.position;
+        add("member_commit_index", "The member's commit index.", &single(committed.0));
+        add("applied_index", "The last applied entry.", &single(applied.0));
+        add("compared_index", "The newest compared entry.", &single(compared.0));
+        let is_waiting = single(is_waiting_for_snapshot.into());
+        add("waiting_for_snapshot", "1 while a newer snapshot file is needed.", &is_waiting);
+
+        add("applied_entries_total", "Applied entries.", &by_kind(|counts| counts.applied));
+        add("compared_entries_total", "Compared entries.", &by_kind(|counts| counts.compared));
+        let agreements = [
+            labeled("method", "event", self.events),
+            labeled("method", "range", self.ranges),
+            labeled("method", "hash", self.hashes),
+            labeled("method", "snapshot", self.snapshots),
+        ];
+        add("agreements_total", "Comparisons with equal results.", &agreements);
+
+        let unexplained = self.unexplained() as u64;
+        let differences = [
+            labeled("deliberate", "false", unexplained),
+            labeled("deliberate", "true", self.differences.len() as u64 - unexplained),
+        ];
+        add("differences_total", "Differences from the member.", &differences);
+        add("gaps_total", "Gaps in the member's WAL.", &single(self.gaps.len() as u64));
+        add(
+            "failed_requests_total",
+            "Failed requests to the member.",
+            &single(self.failed_requests),
+        );
+        text
+    }
+}
