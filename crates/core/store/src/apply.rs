@@ -615,7 +615,11 @@ impl Store {
     }
 
     fn delete_range(&self, r: &pb::DeleteRangeRequest) -> Deletion {
-        let keys = self.keys_to_delete(r, self.state.revision);
+        let mut keys = self.keys_to_delete(r, self.state.revision);
+        if failpoint::mutant!("rangeDeleteSkipsKey") {
+            keys.truncate(keys.len().max(2) - 1);
+        }
+
         let response = pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
         Deletion {
             response,
@@ -658,8 +662,11 @@ impl Store {
     }
 
     fn compare_to_path(&self, r: &pb::TxnRequest) -> Result<TxnPath, Error> {
-        let succeeded =
+        let mut succeeded =
             compare_all(&self.state.keys, &self.state.backend, &r.compare, self.state.revision)?;
+        if failpoint::mutant!("emptyCompareFails") {
+            succeeded &= !r.compare.is_empty();
+        }
 
         let ops = if succeeded { &r.success } else { &r.failure };
         let nested = ops.iter().filter_map(|op| match &op.request {
@@ -744,7 +751,11 @@ impl Store {
             return Err(api::Error::LeaseExist.into());
         }
 
-        let ttl = r.ttl.max(self.options.min_lease_ttl);
+        let mut ttl = r.ttl.max(self.options.min_lease_ttl);
+        if failpoint::mutant!("minimumTtlIgnored") {
+            ttl = r.ttl;
+        }
+
         self.state.leases.insert(&id, Lease { ttl, remaining_ttl: 0, keys: Tree::default() });
         self.save_lease(id);
         self.contents.toggle_lease(id);
@@ -1038,7 +1049,10 @@ impl WriteTxn<'_> {
         let key = &r.key;
         let returns_prev_kv = r.prev_kv && self.store.is_awaited && self.fits_in_response(key);
         let needs_old = returns_prev_kv || r.ignore_value || r.ignore_lease;
-        let old = if needs_old { self.current(key)? } else { None };
+        let mut old = if needs_old { self.current(key)? } else { None };
+        if failpoint::mutant!("ignoredValueCleared") {
+            old = old.map(|old| KeyValue { value: Bytes::new(), ..old });
+        }
 
         let (value, value_crc) = match &old {
             // Copy the value, because it would keep its whole backend page in memory.

@@ -246,6 +246,16 @@ pub const INTERLEAVED: &[(&str, &str)] = &[
     ),
 ];
 
+/// Deliberately injected bugs in apply, as `(name, description)`. All members of a cluster would
+/// agree on their results, so `etcdutl shadow` must detect them beside Go etcd.
+pub const DIFFERENT_FROM_GO: &[(&str, &str)] = &[
+    ("ignoredValueCleared", "a put with ignore_value stores an empty value"),
+    ("emptyCompareFails", "a Txn without comparisons takes its failure branch"),
+    ("rangeDeleteSkipsKey", "a range deletion keeps its last key"),
+    ("minimumTtlIgnored", "a lease is granted with less than the minimum TTL"),
+    ("deletedRoleStaysGranted", "users keep a role that has been deleted"),
+];
+
 thread_local! {
     static ON: Cell<Option<&'static str>> = Cell::new(from_environment());
 }
@@ -253,7 +263,7 @@ thread_local! {
 /// Returns the mutant that `OXETCD_MUTANT` names. It is enabled on all threads of the process.
 fn from_environment() -> Option<&'static str> {
     let name = std::env::var("OXETCD_MUTANT").ok()?;
-    MUTANTS.iter().map(|(known, _)| *known).find(|known| *known == name)
+    MUTANTS.iter().chain(DIFFERENT_FROM_GO).map(|(known, _)| *known).find(|known| *known == name)
 }
 
 /// Enables the named mutant (a deliberately injected bug) on this thread and disables all others.
@@ -279,13 +289,15 @@ pub fn is_on(name: &str) -> bool {
     AVAILABLE && ON.get() == Some(name)
 }
 
-/// Returns `name`, after checking that it is in [`MUTANTS`] or [`INTERLEAVED`].
+/// Returns `name`, after checking that it is in one of the lists of mutants.
 ///
 /// # Panics
 /// Panics if no mutant has this name. In a `const` block, that is a compile error.
 pub const fn checked_name(name: &str) -> &str {
     assert!(
-        is_listed(MUTANTS, name) || is_listed(INTERLEAVED, name),
+        is_listed(MUTANTS, name)
+            || is_listed(INTERLEAVED, name)
+            || is_listed(DIFFERENT_FROM_GO, name),
         "unknown mutant; add it to failpoint::mutant::MUTANTS"
     );
     name

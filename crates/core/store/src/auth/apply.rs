@@ -340,6 +340,9 @@ impl Store {
         self.set(schema::AUTH_ROLES, name.as_bytes(), None);
 
         for mut user in self.users_with_role(name) {
+            if failpoint::mutant!("deletedRoleStaysGranted") {
+                break;
+            }
             user.roles.retain(|role| role != name);
             self.put_user(user);
         }
