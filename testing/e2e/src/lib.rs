@@ -47,6 +47,7 @@ macro_rules! long_test {
 }
 
 pub mod certs;
+pub mod check;
 pub mod cluster;
 pub mod fatal;
 pub mod forwarder;
@@ -67,6 +68,7 @@ pub mod request;
 pub mod rng;
 pub mod scrape;
 pub mod script;
+pub mod strace;
 pub mod temp;
 pub mod web;
 pub mod wire;

@@ -3,6 +3,7 @@
 //! A server is ready once it logs `ready to serve client requests`. Two threads drain its stdout
 //! and stderr, so it never blocks on a full pipe. Dropping a [`Server`] kills its process.
 
+use crate::check::Prediction;
 use crate::paths::{Reference, oxetcd_binary};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -156,6 +157,7 @@ impl Launch {
     /// Starts the member with a stderr pipe that fills up until [`Server::read_stderr`] is called.
     pub fn spawn_with_unread_stderr(&self) -> Server {
         let mut command = self.command();
+        let prediction = Prediction::of(&command);
         let mut child = command
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -163,7 +165,7 @@ impl Launch {
             .unwrap_or_else(|error| panic!("cannot run {}: {error}", self.binary.display()));
         let log = Log::default();
         log.follow(child.stdout.take());
-        Server { child, log, launch: self.clone() }
+        Server { child, log, launch: self.clone(), prediction }
     }
 
     /// Starts the member and waits until it is ready. Returns an error if it exits or times out
@@ -203,6 +205,7 @@ pub struct Server {
     child: Child,
     log: Log,
     launch: Launch,
+    prediction: Option<Prediction>,
 }
 
 impl Server {
@@ -310,6 +313,11 @@ impl Drop for Server {
 
         if !std::thread::panicking() {
             crate::fatal::assert_documented(&self.launch.binary, &self.log.lines());
+
+            if let Some(prediction) = self.prediction.take() {
+                let status = self.wait(PROCESS_TIMEOUT);
+                prediction.verify(&self.log.text(), status);
+            }
         }
     }
 }
@@ -499,6 +507,7 @@ pub fn run(command: &mut Command) -> Output {
 pub fn run_with_input(command: &mut Command, input: &[u8]) -> Output {
     use std::io::Write;
     without_etcd_variables(command);
+    let prediction = Prediction::of(command);
     let command_line = format!("{command:?}");
     let mut child = command
         .stdin(Stdio::piped())
@@ -514,11 +523,13 @@ pub fn run_with_input(command: &mut Command, input: &[u8]) -> Output {
         let _ = child.kill();
         panic!("timed out waiting for {command_line} to exit");
     });
-    Output {
-        status,
-        stdout: out.join().unwrap_or_default(),
-        stderr: err.join().unwrap_or_default(),
+    let stdout = out.join().unwrap_or_default();
+    let stderr = err.join().unwrap_or_default();
+
+    if let Some(prediction) = prediction {
+        prediction.verify(&(text(&stdout) + &text(&stderr)), Some(status));
     }
+    Output { status, stdout, stderr }
 }
 
 /// Runs `binary` with the space-separated arguments in `line`. Returns the exit code, stdout, and

@@ -1,7 +1,9 @@
 //! Interactive child processes. A test can wait for their output lines and send them a newline.
 
 use crate::process::{Log, PROCESS_TIMEOUT, without_etcd_variables};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid,
+};
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -97,6 +99,11 @@ impl Program {
             .find_map(|line| line.strip_prefix(prefix))
             .map(str::to_owned)
             .expect("a matching line was just found")
+    }
+
+    /// Sends `signal` to the process, not to its children.
+    pub fn signal(&self, signal: Signal) {
+        let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
     /// Writes a newline to the process's stdin.

@@ -14,3 +14,4 @@ mod exit_status;
 mod hints;
 mod incidents;
 mod mistakes;
+mod shadow;

@@ -1,5 +1,6 @@
 //! End-to-end tests of the server's configuration, startup, TLS, observability and data directory.
 
+mod check;
 mod configuration;
 mod data_dir;
 mod debug;
