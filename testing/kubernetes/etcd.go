@@ -7,6 +7,7 @@ import (
 	"io"
 	"log"
 	"net/http"
+	"os/exec"
 	"slices"
 	"strings"
 
@@ -65,11 +66,20 @@ func (c *etcdCluster) start(m *member, binary string, extraFlags ...string) {
 		"--cert-file=etcd-server.crt", "--key-file=etcd-server.key",
 		"--peer-client-cert-auth", "--peer-trusted-ca-file=peer-ca.crt",
 		"--peer-cert-file=etcd-peer.crt", "--peer-key-file=etcd-peer.key",
-		"--feature-gates=InitialCorruptCheck=true",
+		initialCorruptCheckFlag(binary),
 		"--snapshot-count=10000",
 		"--watch-progress-notify-interval=5s",
 	}
 	m.process = spawnEssential(m.name, binary, append(flags, extraFlags...))
+}
+
+// initialCorruptCheckFlag returns the flag in the spelling that the binary knows, which changed in etcd 3.6.
+func initialCorruptCheckFlag(binary string) string {
+	version := must(exec.Command(binary, "--version").Output())
+	if strings.HasPrefix(string(version), "etcd Version: 3.5.") {
+		return "--experimental-initial-corrupt-check=true"
+	}
+	return "--feature-gates=InitialCorruptCheck=true"
 }
 
 func (c *etcdCluster) endpoints() []string {

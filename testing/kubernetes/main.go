@@ -1,6 +1,7 @@
 // Command harness runs a Kubernetes control plane with simulated nodes on three etcd members with mutual TLS.
 //
 //	harness [flags] faults    rolls out Deployments through a migration, two failures and a restore
+//	harness [flags] shadow    runs `etcdutl shadow` beside Go etcd during rollouts
 //	harness [flags] measure   reports the API server's latencies, and the members' CPU time and memory
 //	harness [flags] record    counts the requests that the API server sends to etcd
 //
@@ -19,7 +20,8 @@ var (
 	kubernetesDir = flag.String("kubernetes", "", "directory with kube-apiserver, kube-controller-manager and kube-scheduler")
 	kwokDir       = flag.String("kwok", "", "directory with kwok and stages.yaml")
 	etcdBinary    = flag.String("etcd", "", "the etcd server to test")
-	goEtcdBinary  = flag.String("go-etcd", "", "the Go etcd server from which `faults` migrates")
+	goEtcdBinary  = flag.String("go-etcd", "", "the Go etcd server from which `faults` migrates, or that `shadow` follows")
+	etcdutlBinary = flag.String("etcdutl", "", "the etcdutl for `shadow`")
 	nodeCount     = flag.Int("nodes", 500, "number of nodes, and of pods; a multiple of 10")
 )
 
@@ -30,10 +32,10 @@ func main() {
 	flag.Parse()
 	log.SetFlags(log.Ltime)
 
-	commands := map[string]func(){"faults": runFaults, "measure": runMeasurement, "record": runRecording}
+	commands := map[string]func(){"faults": runFaults, "shadow": runShadow, "measure": runMeasurement, "record": runRecording}
 	command := commands[flag.Arg(0)]
 	if command == nil || *nodeCount <= 0 || *nodeCount%deploymentCount != 0 {
-		log.Fatal("usage: harness [flags] faults|measure|record; see -help")
+		log.Fatal("usage: harness [flags] faults|shadow|measure|record; see -help")
 	}
 
 	writeCertificates()
