@@ -377,8 +377,11 @@ impl Flag {
 
     /// Returns whether `text` has a unit that Go etcd does not accept, as in `8GB` or `7d`.
     pub fn has_own_unit(&self, text: &str) -> bool {
-        let has_days = self.is_duration() && gocompat::parse_duration(text).is_err();
-        has_days || self.convert_unit(text).is_some_and(|_| gocompat::parse_int(text, 0).is_err())
+        let is_duration = self.is_duration() || self.name == "auto-compaction-retention";
+        let has_days = is_duration && text.contains('d');
+        let is_converted = self.convert_unit(text).is_some();
+
+        has_days || (is_converted && gocompat::parse_int(text, 0).is_err())
     }
 
     /// Returns whether this setting differs from its default in `config`.

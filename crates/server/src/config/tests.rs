@@ -942,7 +942,7 @@ fn file_values_may_be_written_as_on_the_command_line() {
 #[test]
 fn settings_that_go_etcd_lacks_are_listed() {
     let line = "--check-config --name=m1 --autopilot=false --quota-backend-bytes=8GB \
-                --max-request-bytes=0x1B --corrupt-check-time=1d --backend-batch-interval=1s";
+                --max-request-bytes=0x1B --auto-compaction-retention=1d --backend-batch-interval=1s";
     let variables = [("ETCD_MEMORY_LIMIT", "1GiB"), ("ETCD_ELECTION_TIMEOUT", "2s")];
     let names = |loaded: LoadedConfig| -> Vec<String> {
         loaded.only_in_oxetcd.into_iter().map(|(name, _)| name).collect()
@@ -953,7 +953,7 @@ fn settings_that_go_etcd_lacks_are_listed() {
         [
             "--autopilot",
             "the unit in --quota-backend-bytes=8GB",
-            "the unit in --corrupt-check-time=1d",
+            "the unit in --auto-compaction-retention=1d",
             "the unit in ETCD_ELECTION_TIMEOUT=2s",
             "ETCD_MEMORY_LIMIT",
         ]

@@ -147,14 +147,36 @@ fn plan_client_listeners<'a>(
 /// Prepares all listeners as a start does, but binds none.
 ///
 /// # Errors
-/// Two URLs conflict, or a TLS URL has no certificate.
+/// Two URLs conflict, a socket file cannot be created, or a TLS URL has no certificate.
 pub fn check_listeners(config: &Config, credentials: &Credentials) -> Result<(), Fatal> {
-    plan_client_listeners(config, credentials)?;
-
+    let planned = plan_client_listeners(config, credentials)?;
     for url in config.listen_peer_urls.iter().filter(|url| url.is_tls()) {
         credentials.peer_acceptor(config, url)?;
     }
+
+    let mut taken: Vec<&Url> = Vec::new();
+    for url in planned.iter().map(|(url, ..)| *url).chain(&config.listen_peer_urls) {
+        match url.socket_path() {
+            Some(path) => platform::check_write_access(disk::parent_dir(path.as_ref()))
+                .map_err(|e| bind_failed("unix", &path, &e))?,
+            None if !config.socket_reuse_port && taken.iter().any(|other| overlap(url, other)) => {
+                return Err(Fatal::Config(format!(
+                    "two listen URLs have the address {}; give each its own port",
+                    url.authority()
+                )));
+            }
+            None => taken.push(url),
+        }
+    }
     Ok(())
+}
+
+/// Returns whether two TCP URLs cannot both be bound.
+fn overlap(a: &Url, b: &Url) -> bool {
+    let ip = |url: &Url| url.host.parse().unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let shares_ip = ip(a) == ip(b) || ip(a).is_unspecified() || ip(b).is_unspecified();
+
+    shares_ip && a.port == b.port && a.port != 0
 }
 
 /// Returns whether two URLs have the same listen address.

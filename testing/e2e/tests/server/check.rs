@@ -84,6 +84,11 @@ fn check_reports_independent_findings_together_and_creates_nothing() {
 
     let errors = ["--peer-cert-file=/no.crt", "--peer-key-file=/no.key", "--limits-file=/no.yml"];
     assert_finds(&check(&launch, &errors), 1, &["/no.crt", "error: cannot use --limits-file"]);
+
+    let same_port = format!("--listen-metrics-urls={}", launch.peer_url());
+    assert_finds(&check(&launch, &[&same_port]), 1, &["two listen URLs have the address"]);
+    let no_dir = "--listen-metrics-urls=unix:///no/such.sock";
+    assert_finds(&check(&launch, &[no_dir]), 1, &["listen unix /no/such.sock"]);
     assert!(!dir.join("data").exists());
 }
 

@@ -127,8 +127,10 @@ fn check_data(
         if attempts_left == 0
             && let Some(error) = &error
         {
+            // The rest of the message says how to repair data that may well be intact.
+            let symptom = error.split(';').next().unwrap_or_default();
             let text = format!(
-                "the running member kept changing its files while they were read ({error})"
+                "the running member kept changing its files, which can look like damage ({symptom})"
             );
             let fix = "run the check again once its compaction has ended, or while it is stopped";
             report.add(Severity::Inconclusive, text, fix);

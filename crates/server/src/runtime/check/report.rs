@@ -102,7 +102,11 @@ impl Report {
                 continue;
             }
 
-            let fix = fields.remove("hint").as_ref().map(plain).unwrap_or_default();
+            let mut fix = fields.remove("hint").as_ref().map(plain).unwrap_or_default();
+            if message.ends_with("applying its replacement") {
+                fix += ", once you no longer need to roll back to an older Go etcd";
+            }
+
             let details: Vec<String> =
                 fields.iter().map(|(name, value)| format!("{name}: {}", plain(value))).collect();
             if !details.is_empty() {
