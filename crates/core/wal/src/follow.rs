@@ -121,6 +121,11 @@ impl Follower {
         }
     }
 
+    /// Returns the index of the last entry that has been read, whether it is committed or not.
+    pub fn last_index(&self) -> LogIndex {
+        self.log.committed.index + self.log.uncommitted.len() as u64
+    }
+
     fn read(&mut self, max_bytes: usize) -> Result<(), Gap> {
         // List the segments first. One that already has a successor is then complete when it is
         // read.

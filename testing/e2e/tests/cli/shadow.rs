@@ -9,7 +9,7 @@ use oxetcd_e2e::program::Program;
 use oxetcd_e2e::record::ScriptSession;
 use oxetcd_e2e::request::{self, Op as _};
 use oxetcd_e2e::strace::Trace;
-use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::temp::{TempDir, copy_dir};
 use oxetcd_e2e::wire::Wire;
 use oxetcd_e2e::{http, scrape, script};
 use rustix::process::Signal;
@@ -185,11 +185,62 @@ async fn shadow_agrees_with_older_versions_under_generated_requests() {
     agrees_under_generated_requests("3.5").await;
 }
 
+/// Returns whether etcdutl has the planted bugs, and reports the test as skipped if not.
+fn has_mutants() -> bool {
+    let program = std::fs::read(our_etcdutl()).unwrap();
+    let has_mutants = String::from_utf8_lossy(&program).contains("OXETCD_MUTANT");
+    if !has_mutants {
+        oxetcd_e2e::skipped!("this etcdutl was built without mutants");
+    }
+    has_mutants
+}
+
+async fn put_without_comparison(wire: &Wire) {
+    let txn = request::txn(Vec::new(), vec![request::put("secret/3", "v").op()], Vec::new());
+    let _: pb::TxnResponse = wire.unary(request::TXN, &txn).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shadow_notices_a_skipped_write_that_no_other_follows() {
+    if !has_mutants() {
+        return;
+    }
+    let dir = TempDir::new("shadow-last-write");
+    let Some(server) = start_go("3.7", &dir) else { return };
+    let followed = Followed::new(&server);
+    let shadow = Shadow::start(&followed, &["OXETCD_MUTANT=emptyCompareFails".into()], &[]);
+
+    put_without_comparison(&Wire::connect(&server.client_url()).await).await;
+    wait_until("the difference", || {
+        followed.etcdctl.ok("lease grant 600");
+        shadow.is_waiting().then_some(())
+    });
+    assert!(shadow.finish(1).contains(" (Txn)"));
+}
+
+#[test]
+fn shadow_does_not_take_a_copy_of_the_wal_for_agreement() {
+    let dir = TempDir::new("shadow-stale");
+    let Some(server) = start_go("3.7", &dir) else { return };
+    let mut followed = Followed::new(&server);
+    for _ in 0..3 {
+        followed.etcdctl.ok("put copied 1");
+    }
+
+    followed.launch.data_dir = dir.join("copy");
+    copy_dir(&dir.join("data/member/wal"), &dir.join("copy/member/wal")).unwrap();
+    followed.etcdctl.ok("put missed 1");
+
+    let program = Program::start("shadow", followed.command(&[]));
+    program.expect_stderr("but the WAL ends near");
+    let report = Shadow { program, metrics_address: String::new() }.finish(3);
+    assert!(report.contains("The WAL lacks the member's latest entries"), "{report}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shadow_names_the_entry_of_each_planted_bug() {
-    let program = std::fs::read(our_etcdutl()).unwrap();
-    if !program.windows(13).any(|text| text == b"OXETCD_MUTANT") {
-        return oxetcd_e2e::skipped!("this etcdutl was built without mutants");
+    if !has_mutants() {
+        return;
     }
     let dir = TempDir::new("shadow-mutants");
     let Some(server) = start_go("3.7", &dir) else { return };
@@ -223,9 +274,7 @@ async fn shadow_names_the_entry_of_each_planted_bug() {
         shadow.program.signal(Signal::STOP);
         let index = commit_index(&wire).await + 1;
         if line.is_empty() {
-            let txn =
-                request::txn(Vec::new(), vec![request::put("secret/3", "v").op()], Vec::new());
-            let _: pb::TxnResponse = wire.unary(request::TXN, &txn).await.unwrap();
+            put_without_comparison(&wire).await;
         } else {
             etcdctl.ok(line);
         }

@@ -136,6 +136,12 @@ impl Journal {
         (step.revision == revision && revision > self.revision_before).then_some(step.index)
     }
 
+    /// Returns the revision after entry `index`, if that is in the journal.
+    pub fn revision_after(&self, index: LogIndex) -> Option<Revision> {
+        let position = self.steps.binary_search_by_key(&index, |(step, _)| step.index).ok()?;
+        Some(self.steps[position].0.revision)
+    }
+
     /// Marks the entries in `indexes` that a comparison of keys `covers`. Calls `count` for each
     /// that had not been compared before.
     pub fn mark_compared(

@@ -31,12 +31,13 @@ use api::{Identity, LogIndex, LogPosition};
 use cli::{Call, Command, Exit, eprint_line};
 use client::Client;
 use disk::RealDisk;
-use observer::{Observation, Observer, Published, UnsafeKeys};
+use observer::{MemberStatus, Observation, Observer, Published, UnsafeKeys};
 use report::{Difference, Report};
 use run::Run;
 use rustix::time::{ClockId, clock_gettime};
 use scratch::LoadError;
 use settings::Settings;
+use signal_hook::consts::SIGHUP;
 use snapshots::SnapshotFiles;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -67,6 +68,8 @@ pub const COMMAND: Command = Command {
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Size of the entries that are applied between two comparisons, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
+/// Time after which a WAL that lacks a committed entry is reported as stale.
+const WAL_DELAY_MAX: Duration = Duration::from_secs(5);
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Capacity of the queue from the observer. It holds the events of several polls at any rate that
@@ -88,6 +91,9 @@ fn run(call: &mut Call) -> Result<(), Exit> {
 
     let link = Link::open(&settings, member)?;
     let is_interrupted = Steps::cancelable()?.cancellation();
+    if !platform::is_signal_ignored(SIGHUP) {
+        signal_hook::flag::register(SIGHUP, is_interrupted.clone()).map_err(Exit::error)?;
+    }
 
     // Deeply nested requests need more stack than the main thread may have.
     let follow = || Shadow::new(&settings, member, link).run(&is_interrupted);
@@ -204,7 +210,10 @@ impl Shadow<'_> {
         self.snapshots.scan();
         let mut state = self.start_run(LogIndex(0))?;
         if matches!(state, State::Waiting(LogIndex(0))) {
-            return Err(Exit::error(self.snapshots.explain_absence()));
+            let path = self.settings.snapshot.display();
+            return Err(Exit::error(format!(
+                "{path} has no usable snapshot; save one with `etcdctl snapshot save`"
+            )));
         }
 
         let started = Instant::now();
@@ -353,6 +362,12 @@ impl Shadow<'_> {
         self.compare_keys(run, observations).map_err(Interruption::Difference)?;
         self.compare_snapshots(run).map_err(Interruption::Difference)?;
 
+        // A member writes an entry to its WAL at about the time that it is committed.
+        let is_overdue = |status: MemberStatus| {
+            status.commit > follower.last_index() && status.received.elapsed() > WAL_DELAY_MAX
+        };
+        self.report.is_wal_stale = !is_full && run.awaited.is_some_and(is_overdue);
+
         polled.map_err(Interruption::Gap)?;
         Ok(is_full)
     }
@@ -363,9 +378,10 @@ impl Shadow<'_> {
 
         for observation in self.link.observations.try_iter().take(OBSERVATIONS_MAX) {
             match observation {
-                Observation::Status { commit, version } => {
-                    self.report.position.committed = commit;
-                    self.report.version = version;
+                Observation::Status(status) => {
+                    about_keys.push(Observation::Status(status));
+                    self.report.position.committed = status.commit;
+                    self.report.version = status.version;
                     self.report.is_member_unreachable = false;
                 }
                 Observation::Failure(reason) => {
@@ -392,10 +408,15 @@ impl Shadow<'_> {
                 Observation::Sample(sample) => {
                     run.on_sample(*sample, &mut self.report, &read_member)?
                 }
-                Observation::Status { .. } | Observation::Failure(_) => {}
+                Observation::Status(status) => {
+                    run.awaited.get_or_insert(status);
+                }
+                Observation::Failure(_) => {}
             }
         }
-        run.compare_events(&mut self.report, &read_member)
+
+        run.compare_events(&mut self.report, &read_member)?;
+        run.compare_revision(&mut self.report, &read_member)
     }
 
     /// Compares the records with those of each new snapshot file that the run has reached.

@@ -25,6 +25,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 pub const LAG_MAX: u64 = 20_000;
 /// Maximum number of keys in a sampled range.
 const SAMPLE_KEYS_MAX: i64 = 500;
+/// Longest pause between Status requests that fail.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Time after which a HashKV call is given up.
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 /// As a range's start, the first key. As its end, no upper bound.
@@ -43,11 +45,17 @@ pub struct Published {
     pub unsafe_keys: UnsafeKeys,
 }
 
+#[derive(Clone, Copy)]
+pub struct MemberStatus {
+    pub commit: LogIndex,
+    /// The member's revision, which an entry up to `commit` has created.
+    pub revision: Revision,
+    pub version: Option<Version>,
+    pub received: Instant,
+}
+
 pub enum Observation {
-    Status {
-        commit: LogIndex,
-        version: Option<Version>,
-    },
+    Status(MemberStatus),
     /// A request has failed.
     Failure(String),
     /// The member's events of one revision.
@@ -159,18 +167,25 @@ impl Observer {
     async fn sample(&self, is_caught_up: watch::Sender<bool>) {
         let mut next_key = ZERO;
         let mut last_hash: Option<Instant> = None;
+        let mut pause = Duration::ZERO;
 
         loop {
             // Take the shadow's state first, so that the member has usually reached it.
             let latest = self.latest.borrow().clone();
             let status = status(&self.client, self.member).await;
             self.send(match &status {
-                Ok(status) => Observation::Status {
-                    commit: LogIndex(status.raft_index),
+                Ok(status) => Observation::Status(MemberStatus {
+                    commit: LogIndex(status.raft_index.max(status.raft_applied_index)),
+                    revision: Revision(status.header.map_or(0, |header| header.revision)),
                     version: Version::parse(&status.version),
-                },
+                    received: Instant::now(),
+                }),
                 Err(reason) => Observation::Failure(format!("Status: {reason}")),
             });
+
+            // Each attempt with a wrong password costs the member a bcrypt hash.
+            pause = if status.is_ok() { Duration::ZERO } else { BACKOFF_MAX.min(2 * pause) };
+            pause = pause.max(self.load.interval);
 
             let pair = latest.zip(status.ok());
             let is_near = |(ours, theirs): &(Published, pb::StatusResponse)| {
@@ -193,7 +208,7 @@ impl Observer {
                 }
             }
 
-            sleep(self.load.interval).await;
+            sleep(pause).await;
         }
     }
 
@@ -211,6 +226,10 @@ impl Observer {
             Ok(None) => return,
             // The member is ahead, and has compacted the revision.
             Err(e) if e.is(&api::Error::Compacted) => return,
+            // The member has applied the same entries, but has written less.
+            Err(e) if e.is(&api::Error::FutureRev) => {
+                SampleResult::DifferentRange { ours: None, theirs: None }
+            }
             Err(e) => return self.send(Observation::Failure(format!("{method}: {e}"))),
         };
 

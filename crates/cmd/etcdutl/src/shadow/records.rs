@@ -200,6 +200,9 @@ fn describe(
 ) -> Difference {
     let (bucket, key) = id;
     let what = match *bucket {
+        LEASES if ours.is_some() && theirs.is_some() => {
+            "a lease's TTL, whose minimum depends on --election-timeout, differs in a snapshot file"
+        }
         LEASES => "a lease differs from that in a snapshot file",
         USERS => "a user differs from that in a snapshot file",
         ROLES => "a role differs from that in a snapshot file",

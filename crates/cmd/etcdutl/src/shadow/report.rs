@@ -89,6 +89,8 @@ pub struct Report {
     pub failed_requests: u64,
     /// Whether a request has failed since the last Status response.
     pub is_member_unreachable: bool,
+    /// Whether the WAL lacks entries that the member committed a while ago.
+    pub is_wal_stale: bool,
     pub differences: Vec<Difference>,
     /// The last entry before each gap, and its cause.
     pub gaps: Vec<(LogIndex, String)>,
@@ -120,7 +122,9 @@ impl Report {
         let Position { committed, compared, .. } = self.position;
 
         if self.unexplained() > 0 {
-            (1, "oxetcd differs from Go etcd. Please report this as a bug.")
+            (1, "oxetcd differs from Go etcd. See \"Differences\" in docs/operations/shadow.md.")
+        } else if self.is_wal_stale {
+            (EXIT_INCOMPLETE, "The WAL lacks the member's latest entries. Check --data-dir.")
         } else if self.compared_entries() == 0 {
             (EXIT_INCOMPLETE, "No entry was compared.")
         } else if self.is_member_unreachable || committed > compared + LAG_MAX {
@@ -136,12 +140,16 @@ impl Report {
         let Position { committed, applied, compared, is_waiting_for_snapshot } = self.position;
         let state = if is_waiting_for_snapshot {
             "waiting for a newer snapshot file".to_owned()
+        } else if self.is_wal_stale {
+            format!("but the WAL ends near {applied}; check --data-dir")
         } else if self.kinds.is_empty() && committed < applied {
             format!("but the snapshot file is at {applied}; it may be from before a restore")
         } else {
             format!("applied {applied}, compared {compared}")
         };
 
+        // The shadow may have read the WAL more recently than the member's status.
+        let committed = if self.kinds.is_empty() { committed } else { committed.max(applied) };
         format!(
             "member at entry {committed}, {state}; differences: {}, gaps: {}",
             self.differences.len(),

@@ -1,7 +1,9 @@
 //! One unbroken stretch of the member's log, from a snapshot file to a gap or a difference.
 
 use super::journal::{Deliberate, Journal, KindName, Scope, Step, Suspects};
-use super::observer::{Published, Sample, SampleResult, UnsafeKeys, range_at, revision_of};
+use super::observer::{
+    MemberStatus, Published, Sample, SampleResult, UnsafeKeys, range_at, revision_of,
+};
 use super::records::{RecordLog, Records};
 use super::report::{Difference, Report};
 use api::pb::etcdserverpb as pb;
@@ -37,6 +39,8 @@ pub struct Run {
     journal: Journal,
     ours: EventQueue,
     theirs: EventQueue,
+    /// The oldest status of the member whose commit index has not been applied yet.
+    pub awaited: Option<MemberStatus>,
     /// The last revision whose events were equal.
     watched: Option<Revision>,
     /// The last entry that an equal hash has covered.
@@ -93,6 +97,7 @@ impl Run {
             latest: Published { base, applied, unsafe_keys },
             ours: EventQueue::default(),
             theirs: EventQueue::default(),
+            awaited: None,
             watched: None,
             hashed: base,
             unlocated: None,
@@ -217,6 +222,22 @@ impl Run {
         Ok(())
     }
 
+    /// Checks that the shadow has reached the member's revision along with its commit index. If the
+    /// shadow has skipped the last write, it has no event or range to compare with the member's.
+    pub fn compare_revision(&mut self, report: &mut Report, member: ReadMember<'_>) -> Outcome {
+        let applied = self.store.consistent_index();
+        let Some(status) = self.awaited.take_if(|status| status.commit <= applied) else {
+            return Ok(());
+        };
+
+        match self.journal.revision_after(status.commit) {
+            Some(revision) if revision < status.revision => {
+                Err(self.locate("the history", revision + 1, [None, None], report, member))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn mark_compared(
         &mut self,
         indexes: RangeInclusive<LogIndex>,
@@ -305,7 +326,7 @@ impl Run {
 
         // If the keys differ, the smaller one is missing on the other side.
         let keys = ours.iter().chain(&theirs).map(|kv| kv.key.clone());
-        let key = keys.min().unwrap_or_default();
+        let key = keys.min();
         let (agreed, differing) =
             self.bisect(revision, |at| differs(&self.latest, &key, at, member));
 
@@ -366,7 +387,7 @@ impl Run {
 /// later revisions. Returns `None` if either side cannot read the revision.
 fn differs(
     ours: &Published,
-    key: &Bytes,
+    key: &Option<Bytes>,
     revision: Revision,
     member: ReadMember<'_>,
 ) -> Option<bool> {
@@ -377,7 +398,7 @@ fn differs(
     };
     ours.applied.scan(revision, revision, 1, usize::MAX, &mut note_key).ok()?;
 
-    for key in [key.clone()].into_iter().chain(written) {
+    for key in key.clone().into_iter().chain(written) {
         if ours.unsafe_keys.contains_key(&key) {
             return None;
         }

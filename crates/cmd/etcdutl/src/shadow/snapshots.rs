@@ -47,11 +47,18 @@ impl SnapshotFiles {
             }
 
             let version = (metadata.len(), metadata.modified().ok());
-            let unchanged = known.remove(&path).filter(|file| file.version == version);
-            let file = unchanged.unwrap_or_else(|| File {
-                version,
-                index: self.read_index(&path).map_err(|e| e.to_string()),
-            });
+            let file = match known.remove(&path) {
+                Some(file) if file.version == version => file,
+                previous => {
+                    let index = self.read_index(&path).map_err(|e| e.to_string());
+                    if let Err(reason) = &index
+                        && previous.is_none()
+                    {
+                        warn_of_skip(&path, reason);
+                    }
+                    File { version, index }
+                }
+            };
             self.files.insert(path, file);
         }
     }
@@ -77,7 +84,7 @@ impl SnapshotFiles {
 
     /// Leaves out the file at `path` until it changes.
     pub fn reject(&mut self, path: &Path, reason: String) {
-        cli::eprint_line(format!("Warning: skipping {}: {reason}", path.display()));
+        warn_of_skip(path, &reason);
 
         if let Some(file) = self.files.get_mut(path) {
             file.index = Err(reason);
@@ -90,20 +97,10 @@ impl SnapshotFiles {
             file.index = Err("it is from another history".into());
         }
     }
+}
 
-    /// Returns the error for a start without a usable file.
-    pub fn explain_absence(&self) -> String {
-        let path = self.path.display();
-        let mut text =
-            format!("{path} has no usable snapshot; save one with `etcdctl snapshot save`");
-
-        for (path, file) in self.files.iter().take(3) {
-            if let Err(reason) = &file.index {
-                text += &format!("\n{}: {reason}", path.display());
-            }
-        }
-        text
-    }
+fn warn_of_skip(path: &Path, reason: &str) {
+    cli::eprint_line(format!("Warning: skipping {}: {reason}", path.display()));
 }
 
 /// Opens a snapshot file after verifying its checksum, if it has one. Takes no lock.
