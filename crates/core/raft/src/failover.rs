@@ -16,10 +16,6 @@ use crate::state::Raft;
 use api::raft::{Message, MessageType};
 use api::{LogPosition, MemberId};
 
-/// Ticks for which a pre-vote binds the node that has granted it. The first may be almost over, and
-/// the second lasts for at least a round trip.
-const PROMISE_TICKS: usize = 2;
-
 /// A candidate's place in the order. The greater log is better, and the greater ID breaks a tie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
@@ -36,8 +32,6 @@ pub(crate) struct Failover {
     ticks_left: usize,
     /// The best candidate so far.
     best: Option<Rank>,
-    /// Ticks for which this node waits for that candidate's vote request.
-    promise_ticks: usize,
 }
 
 impl Raft {
@@ -70,8 +64,7 @@ impl Raft {
         }
 
         let ticks_left = self.config.election_tick / 2;
-        self.failover =
-            Some(Failover { lost_leader: peer, ticks_left, best: None, promise_ticks: 0 });
+        self.failover = Some(Failover { lost_leader: peer, ticks_left, best: None });
         self.campaign_early();
     }
 
@@ -79,7 +72,6 @@ impl Raft {
     pub fn tick_failover(&mut self) {
         let Some(failover) = &mut self.failover else { return };
 
-        failover.promise_ticks = failover.promise_ticks.saturating_sub(1);
         failover.ticks_left = failover.ticks_left.saturating_sub(1);
         if failover.ticks_left > 0 {
             self.campaign_early();
@@ -114,6 +106,18 @@ impl Raft {
         }
     }
 
+    /// Returns whether `m`, which has a higher term, deposes this leader without showing a
+    /// successor. The leader should then start a pre-vote at once.
+    ///
+    /// The sender may be a candidate whose voters have reconnected to the leader, and ignore it. No
+    /// node would then campaign before its timeout. If there is a successor, the pre-vote fails.
+    pub fn is_disrupted_by(&self, m: &Message) -> bool {
+        let is_staying = self.role == Role::Leader && self.transferee == MemberId::NONE;
+        let may_retry = self.config.pre_vote && self.config.check_quorum && self.may_campaign;
+
+        m.kind == MessageType::MsgAppResp && is_staying && may_retry
+    }
+
     /// Ranks the sender of a `MsgPreVote` among the candidates of an early election, and returns
     /// whether the request may be handled. This node withdraws in favor of a better candidate, and
     /// asks a worse one for its pre-vote.
@@ -139,19 +143,7 @@ impl Raft {
 
         // Withdraw without `become_follower`, which would restart the election timer.
         failover.best = sender;
-        failover.promise_ticks = PROMISE_TICKS;
         self.role = Role::Follower;
         true
-    }
-
-    /// Returns whether `m` comes from the lost leader just after this node has granted a pre-vote.
-    ///
-    /// The candidate may already have raised its term, which will depose that leader. If this node
-    /// followed the leader again, it would refuse the vote, and the election would fail.
-    pub fn would_break_promise(&self, m: &Message) -> bool {
-        let Some(failover) = self.failover else { return false };
-        let renews_leader = matches!(m.kind, MessageType::MsgApp | MessageType::MsgHeartbeat);
-
-        renews_leader && m.from == failover.lost_leader && failover.promise_ticks > 0
     }
 }

@@ -80,7 +80,7 @@ impl Raft {
                 self.handle_lower_term(&m);
                 false
             }
-            _ => !self.would_break_promise(&m),
+            _ => true,
         };
         if failpoint::mutant!("oldReadIndexAccepted") {
             should_proceed |= m.kind == T::MsgReadIndexResp;
@@ -123,8 +123,10 @@ impl Raft {
     fn handle_higher_term(&mut self, m: &Message) -> bool {
         use MessageType as T;
 
+        // A leader that asks for votes has stepped down, so its lease protects nothing.
         let is_vote_request = matches!(m.kind, T::MsgVote | T::MsgPreVote);
-        if is_vote_request && m.context != CAMPAIGN_TRANSFER && self.in_lease() {
+        let overrides_lease = m.context == CAMPAIGN_TRANSFER || m.from == self.leader;
+        if is_vote_request && !overrides_lease && self.in_lease() {
             // The leader is active, so a node that cannot reach it must not depose it (Raft
             // dissertation, section 4.2.3).
             emit!(
@@ -165,7 +167,12 @@ impl Raft {
             T::MsgApp | T::MsgHeartbeat | T::MsgSnap => m.from,
             _ => MemberId::NONE,
         };
+        let is_disrupted = self.is_disrupted_by(m);
         self.become_follower(m.term, leader);
+
+        if is_disrupted {
+            self.hup();
+        }
         true
     }
 

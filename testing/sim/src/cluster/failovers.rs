@@ -38,6 +38,8 @@ pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
             world.disconnect_minority()?;
 
             if world.plan.pre_vote {
+                world.refuse_leader_briefly()?;
+
                 let outcome = if world.lose_leader()? { "early" } else { "late" };
                 let event = format!("{outcome} elections of {} voters", world.plan.members);
                 *report.entry(event).or_default() += 1;
@@ -116,6 +118,27 @@ impl World {
             Some(node) => Err(format!("{:x} left term {term}, whose leader has a quorum", node.id)),
             None => Ok(()),
         }
+    }
+
+    /// Refuses the leader's connections for about as long as an early election takes, and checks
+    /// that the cluster is not left without a leader.
+    fn refuse_leader_briefly(&mut self) -> Result<(), String> {
+        let (leader, _, followers) = self.settle()?;
+        for id in followers {
+            self.refuse(leader, id);
+        }
+
+        let (_, max_delay_us) = self.plan.delay_us;
+        let outage_us = self.rng.below(4 * max_delay_us);
+        self.run_for(outage_us)?;
+        self.net.heal(self.queue.now_us());
+        self.run_for(BRIEF_US)?;
+
+        // Larger clusters may split the vote.
+        if self.current_leader().is_none() && self.plan.members <= 4 {
+            return Err(format!("no leader after {leader:x} was unreachable for {outage_us} us"));
+        }
+        Ok(())
     }
 
     /// Kills the leader or refuses all its connections. Returns whether one election has replaced

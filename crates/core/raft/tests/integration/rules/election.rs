@@ -88,7 +88,7 @@ fn stale_leader_gets_response_that_makes_it_step_down() {
 
     let mut leader = voters(&[1, 2, 3]).etcd_defaults().build_leader();
     step(&mut leader, from(2, MessageType::MsgAppResp, 9));
-    assert_eq!((role(&leader), term(&leader)), (Role::Follower, 9));
+    assert_eq!((role(&leader), term(&leader)), (Role::PreCandidate, 9));
 }
 
 #[test]

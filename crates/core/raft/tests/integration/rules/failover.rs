@@ -82,22 +82,19 @@ fn pre_votes_of_different_rounds_do_not_add_up() {
 }
 
 #[test]
-fn granted_pre_vote_is_honored_if_the_leader_returns_before_the_vote() {
-    let mut raw = disconnected();
-    assert_eq!(ask(&mut raw, 4, 2), [MessageType::MsgPreVoteResp]);
-    assert_eq!(step(&mut raw, from(LEADER, MessageType::MsgHeartbeat, 1)), []);
+fn leader_that_a_failed_candidate_deposes_campaigns_at_once() {
+    let mut raw = voters(&[1, 2, 3]).etcd_defaults().build_leader();
+    let higher_term = term(&raw) + 1;
 
-    let request = from(4, MessageType::MsgVote, 2);
-    let sent = step(&mut raw, Message { index: LogIndex(2), log_term: Term(1), ..request });
-    assert!(matches!(&sent[..], [response] if !response.reject), "{sent:?}");
+    let sent = step(&mut raw, from(2, MessageType::MsgAppResp, higher_term));
+    assert_eq!(of_kind(&sent, MessageType::MsgPreVote).len(), 2);
 }
 
 #[test]
-fn leader_is_followed_again_if_the_candidate_gives_up() {
+fn lease_does_not_protect_a_leader_from_its_own_campaign() {
     let mut raw = disconnected();
-    ask(&mut raw, 4, 2);
-    ticks(&mut raw, 2);
-
     step(&mut raw, from(LEADER, MessageType::MsgHeartbeat, 1));
-    assert_eq!(raw.leader(), MemberId(LEADER));
+
+    assert_eq!(ask(&mut raw, 4, 2), []);
+    assert_eq!(ask(&mut raw, LEADER, 2), [MessageType::MsgPreVoteResp]);
 }
