@@ -66,14 +66,20 @@ struct Shadow {
 }
 
 impl Shadow {
-    /// Starts a shadow, and waits until it compares the member's keys.
-    fn start(followed: &Followed, wrapper: &[String], flags: &[&str]) -> Shadow {
+    /// Starts a shadow, and waits until it has loaded the snapshot file.
+    fn spawn(followed: &Followed, wrapper: &[String], flags: &[&str]) -> Shadow {
         let metrics_address = format!("127.0.0.1:{}", free_port());
         let mut command = followed.command(wrapper);
         command.args(["--metrics-addr", &metrics_address]).args(flags);
 
         let shadow = Shadow { program: Program::start("shadow", command), metrics_address };
         shadow.program.expect_stderr("Starting from");
+        shadow
+    }
+
+    /// Starts a shadow, and waits until it compares the member's keys.
+    fn start(followed: &Followed, wrapper: &[String], flags: &[&str]) -> Shadow {
+        let shadow = Shadow::spawn(followed, wrapper, flags);
         let method = if flags.contains(&"--watch-limit=0") { "range" } else { "event" };
         shadow.wait_for_more(followed, method);
         shadow
@@ -229,11 +235,14 @@ fn shadow_does_not_take_a_copy_of_the_wal_for_agreement() {
 
     followed.launch.data_dir = dir.join("copy");
     copy_dir(&dir.join("data/member/wal"), &dir.join("copy/member/wal")).unwrap();
+
+    // The copy is current at first.
+    let shadow = Shadow::spawn(&followed, &[], &[]);
+    wait_until("a range", || (shadow.agreements("range") > 0.0).then_some(()));
     followed.etcdctl.ok("put missed 1");
 
-    let program = Program::start("shadow", followed.command(&[]));
-    program.expect_stderr("but the WAL ends near");
-    let report = Shadow { program, metrics_address: String::new() }.finish(3);
+    shadow.program.expect_stderr("but the WAL ends near");
+    let report = shadow.finish(3);
     assert!(report.contains("The WAL lacks the member's latest entries"), "{report}");
 }
 
@@ -252,8 +261,9 @@ async fn shadow_names_the_entry_of_each_planted_bug() {
         ("rangeDeleteSkipsKey", &[], "del --prefix secret/", "DeleteRange"),
         ("emptyCompareFails", &[], "", "Txn"),
         ("emptyCompareFails", &["--watch-limit=0", "--hash-interval=0"], "", "Txn"),
-        ("minimumTtlIgnored", &[], "lease grant 1", "LeaseGrant"),
         ("deletedRoleStaysGranted", &[], "role delete secret-role", "AuthRoleDelete"),
+        // This comes last, because the expiry of its lease adds an entry.
+        ("minimumTtlIgnored", &[], "lease grant 1", "LeaseGrant"),
     ];
     let etcdctl = Etcdctl::new(&server.client_url());
     for line in [

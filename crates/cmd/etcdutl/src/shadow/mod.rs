@@ -31,7 +31,7 @@ use api::{Identity, LogIndex, LogPosition};
 use cli::{Call, Command, Exit, eprint_line};
 use client::Client;
 use disk::RealDisk;
-use observer::{MemberStatus, Observation, Observer, Published, UnsafeKeys};
+use observer::{Observation, Observer, Published, UnsafeKeys};
 use report::{Difference, Report};
 use run::Run;
 use rustix::time::{ClockId, clock_gettime};
@@ -363,10 +363,8 @@ impl Shadow<'_> {
         self.compare_snapshots(run).map_err(Interruption::Difference)?;
 
         // A member writes an entry to its WAL at about the time that it is committed.
-        let is_overdue = |status: MemberStatus| {
-            status.commit > follower.last_index() && status.received.elapsed() > WAL_DELAY_MAX
-        };
-        self.report.is_wal_stale = !is_full && run.awaited.is_some_and(is_overdue);
+        let wal_delay = run.wal_delay(follower.last_index());
+        self.report.is_wal_stale = !is_full && wal_delay > WAL_DELAY_MAX;
 
         polled.map_err(Interruption::Gap)?;
         Ok(is_full)
@@ -408,9 +406,7 @@ impl Shadow<'_> {
                 Observation::Sample(sample) => {
                     run.on_sample(*sample, &mut self.report, &read_member)?
                 }
-                Observation::Status(status) => {
-                    run.awaited.get_or_insert(status);
-                }
+                Observation::Status(status) => run.on_status(status),
                 Observation::Failure(_) => {}
             }
         }

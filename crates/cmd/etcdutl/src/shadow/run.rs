@@ -14,6 +14,7 @@ use api::{LogIndex, Revision, wire};
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 use store::{Change, Event, History as _, Store};
 
 /// Size of the events that each side keeps until the other has reached their revision, in bytes.
@@ -40,7 +41,9 @@ pub struct Run {
     ours: EventQueue,
     theirs: EventQueue,
     /// The oldest status of the member whose commit index has not been applied yet.
-    pub awaited: Option<MemberStatus>,
+    awaited: Option<MemberStatus>,
+    /// The oldest status whose commit index the WAL has not reached yet.
+    unlogged: Option<MemberStatus>,
     /// The last revision whose events were equal.
     watched: Option<Revision>,
     /// The last entry that an equal hash has covered.
@@ -98,6 +101,7 @@ impl Run {
             ours: EventQueue::default(),
             theirs: EventQueue::default(),
             awaited: None,
+            unlogged: None,
             watched: None,
             hashed: base,
             unlocated: None,
@@ -220,6 +224,17 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    pub fn on_status(&mut self, status: MemberStatus) {
+        self.awaited.get_or_insert(status);
+        self.unlogged.get_or_insert(status);
+    }
+
+    /// Returns for how long a WAL that ends at `last_index` has lacked a committed entry.
+    pub fn wal_delay(&mut self, last_index: LogIndex) -> Duration {
+        self.unlogged.take_if(|status| status.commit <= last_index);
+        self.unlogged.map_or(Duration::ZERO, |status| status.received.elapsed())
     }
 
     /// Checks that the shadow has reached the member's revision along with its commit index. If the
