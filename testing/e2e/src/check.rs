@@ -57,6 +57,8 @@ impl Prediction {
             match value {
                 // A failpoint would pause or crash the check.
                 Some(_) if name.to_string_lossy().starts_with("GOFAIL") => return None,
+                // The test expects exactly one process to contact its fake peer.
+                Some(_) if name == "OXETCD_SKIP_CHECK" => return None,
                 Some(value) => check.env(name, value),
                 None => check.env_remove(name),
             };

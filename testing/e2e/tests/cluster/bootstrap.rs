@@ -418,7 +418,8 @@ fn peer_port_accepts_connections_during_peer_probing() {
     for state in ["new", "existing"] {
         let dir = TempDir::for_cluster("early-port");
         let peer = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
-        let launch = Launch::new(&oxetcd_binary(), &dir.join("m2"));
+        let mut launch = Launch::new(&oxetcd_binary(), &dir.join("m2"));
+        launch.env.insert("OXETCD_SKIP_CHECK".into(), "1".into());
         let address = peer.local_addr().expect("the socket has no local address");
         let both = format!("--initial-cluster=m1=http://{address},m2={}", launch.peer_url());
         let server = launch
