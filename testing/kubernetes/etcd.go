@@ -66,20 +66,19 @@ func (c *etcdCluster) start(m *member, binary string, extraFlags ...string) {
 		"--cert-file=etcd-server.crt", "--key-file=etcd-server.key",
 		"--peer-client-cert-auth", "--peer-trusted-ca-file=peer-ca.crt",
 		"--peer-cert-file=etcd-peer.crt", "--peer-key-file=etcd-peer.key",
-		initialCorruptCheckFlag(binary),
 		"--snapshot-count=10000",
-		"--watch-progress-notify-interval=5s",
 	}
+	flags = append(flags, renamedFlags(binary)...)
 	m.process = spawnEssential(m.name, binary, append(flags, extraFlags...))
 }
 
-// initialCorruptCheckFlag returns the flag in the spelling that the binary knows, which changed in etcd 3.6.
-func initialCorruptCheckFlag(binary string) string {
+// renamedFlags returns the flags whose names changed in etcd 3.6, as the binary knows them.
+func renamedFlags(binary string) []string {
 	version := must(exec.Command(binary, "--version").Output())
 	if strings.HasPrefix(string(version), "etcd Version: 3.5.") {
-		return "--experimental-initial-corrupt-check=true"
+		return []string{"--experimental-initial-corrupt-check=true", "--experimental-watch-progress-notify-interval=5s"}
 	}
-	return "--feature-gates=InitialCorruptCheck=true"
+	return []string{"--feature-gates=InitialCorruptCheck=true", "--watch-progress-notify-interval=5s"}
 }
 
 func (c *etcdCluster) endpoints() []string {
