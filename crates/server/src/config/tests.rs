@@ -883,7 +883,9 @@ fn unclear_keys_are_ignored_with_a_warning() {
     ] {
         let file = from_yaml("unclear", text);
         assert_eq!((&file.failure, &file.config), (&None, &Config::default()), "{text}");
-        assert_eq!(warnings(&file), [warning]);
+
+        let with_hint = warning.replace("key=", "hint=correct the key, or remove it key=");
+        assert_eq!(warnings(&file), [with_hint]);
     }
 }
 
