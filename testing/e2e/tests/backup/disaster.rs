@@ -189,7 +189,14 @@ async fn long_outage_is_reported_and_ends_with_a_new_snapshot() {
     wait_until("the age to be 0", || {
         (metric(&server, "oxetcd_backup_age_seconds") == 0.0).then_some(())
     });
-    fixture.assert_fails("backup verify $URL --to 20", &["does not cover", "point is revision 41"]);
+
+    // A snapshot that began during the outage may have been stored after it, at any revision.
+    let windows = fixture.windows();
+    let is_covered = |revision: &i64| windows.iter().any(|w| (w.0..=w.1).contains(revision));
+    let in_gap = (1..41).find(|revision| !is_covered(revision)).expect("the outage left no gap");
+    let verify = format!("backup verify $URL --to {in_gap}");
+    fixture.assert_fails(&verify, &["does not cover", "point is revision 41"]);
+
     let live = fixture.json(&format!("--endpoints={} endpoint hashkv", server.client_url()));
     assert_eq!(fixture.json("backup verify $URL")["hash"], live[0]["HashKV"]["hash"]);
 }
