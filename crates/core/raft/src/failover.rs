@@ -63,8 +63,13 @@ impl Raft {
             return;
         }
 
+        self.start_failover(peer);
+    }
+
+    /// Starts an early election. Until it ends, clients are told that `lost_leader` leads.
+    pub fn start_failover(&mut self, lost_leader: MemberId) {
         let ticks_left = self.config.election_tick / 2;
-        self.failover = Some(Failover { lost_leader: peer, ticks_left, best: None });
+        self.failover = Some(Failover { lost_leader, ticks_left, best: None });
         self.campaign_early();
     }
 
@@ -107,7 +112,7 @@ impl Raft {
     }
 
     /// Returns whether `m`, which has a higher term, deposes this leader without showing a
-    /// successor. The leader should then start a pre-vote at once.
+    /// successor. The leader should then start an early election.
     ///
     /// The sender may be a candidate whose voters have reconnected to the leader, and ignore it. No
     /// node would then campaign before its timeout. If there is a successor, the pre-vote fails.

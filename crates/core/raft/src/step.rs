@@ -171,7 +171,7 @@ impl Raft {
         self.become_follower(m.term, leader);
 
         if is_disrupted {
-            self.hup();
+            self.start_failover(MemberId::NONE);
         }
         true
     }

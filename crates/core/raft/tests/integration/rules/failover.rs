@@ -88,6 +88,11 @@ fn leader_that_a_failed_candidate_deposes_campaigns_at_once() {
 
     let sent = step(&mut raw, from(2, MessageType::MsgAppResp, higher_term));
     assert_eq!(of_kind(&sent, MessageType::MsgPreVote).len(), 2);
+    assert_eq!(raw.last_known_leader(), MemberId::NONE);
+
+    // Another outage may have dropped those requests.
+    raw.tick();
+    assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgPreVote).len(), 2);
 }
 
 #[test]
