@@ -237,13 +237,61 @@ fn shadow_does_not_take_a_copy_of_the_wal_for_agreement() {
     copy_dir(&dir.join("data/member/wal"), &dir.join("copy/member/wal")).unwrap();
 
     // The copy is current at first.
-    let shadow = Shadow::spawn(&followed, &[], &[]);
-    wait_until("a range", || (shadow.agreements("range") > 0.0).then_some(()));
+    let [brief, lasting] = [(); 2].map(|()| Shadow::spawn(&followed, &[], &[]));
+    for shadow in [&brief, &lasting] {
+        wait_until("a hash", || (shadow.agreements("hash") > 0.0).then_some(()));
+    }
     followed.etcdctl.ok("put missed 1");
 
-    shadow.program.expect_stderr("but the WAL ends near");
-    let report = shadow.finish(3);
-    assert!(report.contains("The WAL lacks the member's latest entries"), "{report}");
+    let first_report = brief.finish(3);
+    lasting.program.expect_stderr("but the WAL ends near");
+    assert_eq!(lasting.metric("wal_is_stale"), 1.0);
+
+    for report in [first_report, lasting.finish(3)] {
+        assert!(report.contains("The WAL lacks the member's latest entries"), "{report}");
+    }
+}
+
+#[test]
+fn shadow_reports_a_gap_if_the_member_moves_to_another_history() {
+    let dir = TempDir::new("shadow-moved");
+    let Some(server) = start_go("3.7", &dir) else { return };
+    let followed = Followed::new(&server);
+    for _ in 0..10 {
+        followed.etcdctl.ok("put old 1");
+    }
+    let shadow = Shadow::start(&followed, &[], &[]);
+
+    // The same flags give the same IDs, and the WAL that the shadow follows does not change.
+    let mut launch = server.launch().clone();
+    server.stop();
+    launch.data_dir = dir.join("other");
+    let _server = launch.start();
+
+    shadow.program.expect_stderr("has another history");
+    shadow.finish(3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_hash_covers_the_backlog() {
+    const PUTS: usize = 64;
+
+    let dir = TempDir::new("shadow-backlog");
+    let Some(server) = start_go("3.7", &dir) else { return };
+    let followed = Followed::new(&server);
+
+    // These take 16 batches.
+    let wire = Wire::connect(&server.client_url()).await;
+    let put = request::put("large", &"v".repeat(1 << 20));
+    for _ in 0..PUTS {
+        wire.unary::<_, ()>(request::PUT, &put).await.unwrap();
+    }
+    followed.etcdctl.ok("put small 1");
+
+    let shadow = Shadow::spawn(&followed, &[], &["--hash-interval=24h"]);
+    wait_until("a hash", || (shadow.agreements("hash") > 0.0).then_some(()));
+    assert!(shadow.metric("compared_entries_total{kind=\"Put\"}") >= PUTS as f64);
+    shadow.finish(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -180,6 +180,12 @@ enum Interruption {
     Error(Exit),
 }
 
+impl From<Box<Difference>> for Interruption {
+    fn from(difference: Box<Difference>) -> Interruption {
+        Interruption::Difference(difference)
+    }
+}
+
 struct Shadow<'a> {
     settings: &'a Settings,
     member: Identity,
@@ -246,6 +252,34 @@ impl Shadow<'_> {
             if last_progress.elapsed() >= PROGRESS_INTERVAL {
                 eprint_line(self.report.progress());
                 last_progress = Instant::now();
+            }
+            if !is_behind {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+
+        self.await_last_status(state)
+    }
+
+    /// Requests the member's status once more, and follows the WAL until it has the commit index.
+    /// Otherwise a run could end in agreement before a stale WAL has been noticed.
+    fn await_last_status(&mut self, state: &mut State) -> Result<(), Exit> {
+        let request = observer::status(&self.link.client, self.member);
+        let Ok(status) = self.link.runtime.block_on(request) else {
+            self.report.is_member_unreachable = true;
+            return Ok(());
+        };
+        let received = Instant::now();
+
+        while let State::Following(_, follower) = state
+            && follower.last_index() < LogIndex(status.raft_index)
+        {
+            let is_behind = self.step(state)?;
+            self.publish(state);
+
+            if received.elapsed() > WAL_DELAY_MAX {
+                self.report.is_wal_stale = !is_behind;
+                break;
             }
             if !is_behind {
                 std::thread::sleep(POLL_INTERVAL);
@@ -348,7 +382,7 @@ impl Shadow<'_> {
         let polled = follower.poll(BATCH_BYTES);
         let entries = polled.as_deref().unwrap_or_default();
         if !entries.is_empty() {
-            run.apply(entries, &mut self.report).map_err(Interruption::Difference)?;
+            run.apply(entries, &mut self.report)?;
 
             let file_len = run.latest().applied.file_len();
             scratch::maintain(&mut run.store, file_len, self.settings)
@@ -358,9 +392,10 @@ impl Shadow<'_> {
         }
         let sizes = entries.iter().map(|entry| entry.data.len() + wal::RECORD_OVERHEAD_BYTES);
         let is_full = sizes.sum::<usize>() >= BATCH_BYTES;
+        run.set_behind(is_full);
 
-        self.compare_keys(run, observations).map_err(Interruption::Difference)?;
-        self.compare_snapshots(run).map_err(Interruption::Difference)?;
+        self.compare_keys(run, observations)?;
+        self.compare_snapshots(run)?;
 
         // A member writes an entry to its WAL at about the time that it is committed.
         let wal_delay = run.wal_delay(follower.last_index());
@@ -396,7 +431,11 @@ impl Shadow<'_> {
         about_keys
     }
 
-    fn compare_keys(&mut self, run: &mut Run, observations: Vec<Observation>) -> run::Outcome {
+    fn compare_keys(
+        &mut self,
+        run: &mut Run,
+        observations: Vec<Observation>,
+    ) -> Result<(), Interruption> {
         let Link { runtime, client, .. } = &self.link;
         let read_member = |request| runtime.block_on(client.send(request)).ok();
 
@@ -406,13 +445,13 @@ impl Shadow<'_> {
                 Observation::Sample(sample) => {
                     run.on_sample(*sample, &mut self.report, &read_member)?
                 }
-                Observation::Status(status) => run.on_status(status),
+                Observation::Status(status) => run.on_status(status).map_err(Interruption::Gap)?,
                 Observation::Failure(_) => {}
             }
         }
 
         run.compare_events(&mut self.report, &read_member)?;
-        run.compare_revision(&mut self.report, &read_member)
+        Ok(run.compare_revision(&mut self.report, &read_member)?)
     }
 
     /// Compares the records with those of each new snapshot file that the run has reached.

@@ -43,6 +43,8 @@ pub struct Published {
     pub base: LogIndex,
     pub applied: Arc<Applied>,
     pub unsafe_keys: UnsafeKeys,
+    /// Whether the WAL probably has further committed entries.
+    pub is_behind: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -119,7 +121,8 @@ pub async fn connect(config: client::Config, member: Identity) -> Result<Client,
     ))
 }
 
-async fn status(client: &Client, member: Identity) -> Result<pb::StatusResponse, String> {
+/// Requests the status, and checks that the response is from `member`.
+pub async fn status(client: &Client, member: Identity) -> Result<pb::StatusResponse, String> {
     let status = client.status().await.map_err(|e| e.to_string())?;
 
     let header = status.header.unwrap_or_default();
@@ -200,9 +203,10 @@ impl Observer {
                 let result = self.compare_range(&ours, &mut next_key).await;
                 self.report(&ours, &theirs, "Range", result);
 
-                // The first hash should cover some entries, and not only the snapshot file.
+                // Hashes are rare, so one should cover all entries that the shadow can apply now.
+                let is_worthwhile = ours.applied.index() > ours.base && !ours.is_behind;
                 let is_due = |interval| last_hash.is_none_or(|last| last.elapsed() >= interval);
-                if self.load.hash_interval.is_some_and(is_due) && ours.applied.index() > ours.base {
+                if self.load.hash_interval.is_some_and(is_due) && is_worthwhile {
                     let result = self.compare_hash(ours.applied.clone(), &mut last_hash).await;
                     self.report(&ours, &theirs, "HashKV", result);
                 }

@@ -124,7 +124,10 @@ impl Report {
         if self.unexplained() > 0 {
             (1, "oxetcd differs from Go etcd. See \"Differences\" in docs/operations/shadow.md.")
         } else if self.is_wal_stale {
-            (EXIT_INCOMPLETE, "The WAL lacks the member's latest entries. Check --data-dir.")
+            (
+                EXIT_INCOMPLETE,
+                "The WAL lacks the member's latest entries. Check --data-dir and --wal-dir.",
+            )
         } else if self.compared_entries() == 0 {
             (EXIT_INCOMPLETE, "No entry was compared.")
         } else if self.is_member_unreachable || committed > compared + LAG_MAX {
@@ -141,7 +144,7 @@ impl Report {
         let state = if is_waiting_for_snapshot {
             "waiting for a newer snapshot file".to_owned()
         } else if self.is_wal_stale {
-            format!("but the WAL ends near {applied}; check --data-dir")
+            format!("but the WAL ends near {applied}; check --data-dir and --wal-dir")
         } else if self.kinds.is_empty() && committed < applied {
             format!("but the snapshot file is at {applied}; it may be from before a restore")
         } else {
@@ -229,6 +232,8 @@ impl Report {
         add("compared_index", "The newest compared entry.", &single(compared.0));
         let is_waiting = single(is_waiting_for_snapshot.into());
         add("waiting_for_snapshot", "1 while a newer snapshot file is needed.", &is_waiting);
+        let is_stale = single(self.is_wal_stale.into());
+        add("wal_is_stale", "1 while the WAL lacks committed entries.", &is_stale);
 
         add("applied_entries_total", "Applied entries.", &by_kind(|counts| counts.applied));
         add("compared_entries_total", "Compared entries.", &by_kind(|counts| counts.compared));

@@ -16,6 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use store::{Change, Event, History as _, Store};
+use wal::Gap;
 
 /// Size of the events that each side keeps until the other has reached their revision, in bytes.
 const EVENT_BYTES_MAX: usize = 32 << 20;
@@ -40,6 +41,8 @@ pub struct Run {
     journal: Journal,
     ours: EventQueue,
     theirs: EventQueue,
+    /// The commit index in the member's latest status.
+    member_commit: LogIndex,
     /// The oldest status of the member whose commit index has not been applied yet.
     awaited: Option<MemberStatus>,
     /// The oldest status whose commit index the WAL has not reached yet.
@@ -97,9 +100,10 @@ impl Run {
             records: RecordLog::new(base, records),
             base_revision: applied.revision(),
             journal: Journal::new(base, applied.revision()),
-            latest: Published { base, applied, unsafe_keys },
+            latest: Published { base, applied, unsafe_keys, is_behind: true },
             ours: EventQueue::default(),
             theirs: EventQueue::default(),
+            member_commit: LogIndex(0),
             awaited: None,
             unlogged: None,
             watched: None,
@@ -110,6 +114,10 @@ impl Run {
 
     pub fn latest(&self) -> &Published {
         &self.latest
+    }
+
+    pub fn set_behind(&mut self, is_behind: bool) {
+        self.latest.is_behind = is_behind;
     }
 
     /// Returns the newest entry whose effect on the keys has been compared.
@@ -226,9 +234,20 @@ impl Run {
         Ok(())
     }
 
-    pub fn on_status(&mut self, status: MemberStatus) {
+    /// Notes the member's status.
+    ///
+    /// # Errors
+    /// Fails if the commit index has decreased. The member has then been restored or rolled back,
+    /// which its former WAL does not show if the member now has another directory.
+    pub fn on_status(&mut self, status: MemberStatus) -> Result<(), Gap> {
+        if status.commit < self.member_commit {
+            return Err(Gap::OtherHistory);
+        }
+
+        self.member_commit = status.commit;
         self.awaited.get_or_insert(status);
         self.unlogged.get_or_insert(status);
+        Ok(())
     }
 
     /// Returns for how long a WAL that ends at `last_index` has lacked a committed entry.
