@@ -54,3 +54,31 @@ fn documented_errors_have_cause_and_remedy() {
     assert!(incomplete.is_empty(), "{PAGE} has rows with empty or missing cells: {incomplete:#?}");
     assert_eq!(cells("| a | b \\| c | |"), ["a", "b \\| c", ""]);
 }
+
+/// Returns the number of each line that starts a table with no remedy. A remedy is either a `Fix`
+/// column, or a paragraph directly above the table that applies to all of its messages.
+fn tables_without_remedy(page: &str) -> Vec<usize> {
+    let lines: Vec<&str> = page.lines().collect();
+    let mut found = Vec::new();
+    for (index, line) in lines.iter().enumerate() {
+        let is_header = lines.get(index + 1).is_some_and(|next| next.starts_with("|---"));
+        if !is_header || cells(line).contains(&"Fix") {
+            continue;
+        }
+
+        let above = lines[..index].iter().rfind(|line| !line.is_empty());
+        let follows_paragraph = above.is_some_and(|line| !line.starts_with(['|', '#']));
+        if !follows_paragraph {
+            found.push(index + 1);
+        }
+    }
+    found
+}
+
+#[test]
+fn tables_without_a_fix_column_follow_a_shared_remedy() {
+    let lines = tables_without_remedy(&read_source(PAGE));
+    assert!(lines.is_empty(), "{PAGE} gives no remedy for the tables at lines {lines:?}");
+
+    assert_eq!(tables_without_remedy("## Disks\n| Message |\n|---|\n| `full` |\n"), [2]);
+}
