@@ -1,6 +1,6 @@
 //! Works around bugs in old Go etcd versions that also occur in clusters without oxetcd. Generated
 //! requests are adjusted according to the version of the oldest member. See also
-//! docs/operations/migrate.md.
+//! docs/reference/migration.md.
 //!
 //! * Fixed in 3.7: a transaction that writes and has a range at a compacted or future revision is
 //!   rejected by the receiving member. The others drop the ranges, except in nested transactions,
