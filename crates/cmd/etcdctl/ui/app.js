@@ -1,10 +1,10 @@
 // The page frame: navigation, theme, keyboard shortcuts, and the periodic cluster sample.
 import { Access, Leases } from "./access.js";
 import { call, takeToken, useAge } from "./api.js";
+import { EventLog } from "./events.js";
 import { ago, plural, timeAt } from "./format.js";
 import { Keys } from "./keys.js";
 import { Overview } from "./overview.js";
-import { Timeline } from "./timeline.js";
 import { Usage } from "./usage.js";
 import {
   html,
@@ -28,13 +28,13 @@ const PAGES = {
   usage: ["Usage", Usage],
   leases: ["Leases", Leases],
   access: ["Users and roles", Access],
-  timeline: ["Timeline", Timeline],
+  events: ["Events", EventLog],
 };
 
 /** Adds `ms` to the ages in a sample, so that its events keep their times while it gets old. */
 const withAge = (cluster, ms) => ({
   ...cluster,
-  timeline: cluster.timeline.map((event) => ({ ...event, ageMs: event.ageMs + ms })),
+  events: cluster.events.map((event) => ({ ...event, ageMs: event.ageMs + ms })),
   members: cluster.members.map((member) => ({
     ...member,
     downMs: member.downMs === null ? null : member.downMs + ms,

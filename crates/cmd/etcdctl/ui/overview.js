@@ -1,7 +1,7 @@
 // The Overview page: problems and their fixes first, then health, members, charts and events.
 import { call, useAction } from "./api.js";
+import { Events } from "./events.js";
 import { count, duration, plural, size, timeBefore } from "./format.js";
-import { Events } from "./timeline.js";
 import { html } from "./vendor/libraries.js";
 import { Badge, Bar, Card, Chart, Command, Empty, Failure, Table } from "./widgets.js";
 
@@ -158,12 +158,12 @@ export function Overview({ cluster, samples }) {
 
   const problems = cluster.findings.filter(isProblem);
   const notes = cluster.findings.filter((finding) => !isProblem(finding));
-  const events = cluster.timeline.slice(0, RECENT_EVENTS);
+  const events = cluster.events.slice(0, RECENT_EVENTS);
 
   const problemCard = html`<${Card} title="Problems"><${Findings} findings=${problems} /><//>`;
   const eventCard = html`<${Card}
     title="Recent events"
-    actions=${html`<a href="#/timeline">All events</a>`}
+    actions=${html`<a href="#/events">All events</a>`}
   >
     <${Events} events=${events} />
   <//>`;

@@ -84,4 +84,4 @@ pub use storage::wal_writer::{WalSynced, WalTask, WalWriter};
 
 pub use telemetry::actions::{Action, ActionCounts};
 pub use telemetry::stats::{Counters, MemberStats};
-pub use telemetry::{activity, timeline};
+pub use telemetry::{activity, event_log};

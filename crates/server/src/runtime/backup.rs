@@ -16,7 +16,7 @@ use archive::{Error, Now, Period, Timeline, names};
 use backup::upload::{Clock, Host, Origin};
 use backup::{Repository, Volume};
 use disk::RealDisk;
-use member::timeline::{Event, Kind};
+use member::event_log::{Event, Kind};
 use member::{Call, InitialCluster, Input, Layout, Principal, Provenance, Request};
 use parking_lot::Mutex;
 use std::io;
@@ -273,7 +273,7 @@ impl Host for LocalMember {
     }
 }
 
-/// Adds the notices that matter in an incident to the member's timeline of events.
+/// Adds the notices that matter in an incident to the member's event log.
 fn record_event(inspector: &Inspector, notice: &Notice) {
     let fault = |text: &str| inspector.record(Event::fault(Kind::Backup, MemberId::NONE, text));
 

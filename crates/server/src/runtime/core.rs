@@ -593,7 +593,7 @@ impl Core {
             );
         }
 
-        // From here on, changes are new ones and belong in the timeline.
+        // From here on, changes are new ones and belong in the event log.
         self.shared.inspector.observe(self.member.observation());
 
         info!("ready to serve client requests");

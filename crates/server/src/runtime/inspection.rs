@@ -1,4 +1,4 @@
-//! Serves `oxetcdpb.Usage/Inspect`: the timeline, the links to the peers, and the same of a peer.
+//! Serves `oxetcdpb.Usage/Inspect`: the event log, the links to the peers, and the same of a peer.
 //!
 //! Peers are probed only on request, so an unobserved cluster makes no additional connections.
 
@@ -13,8 +13,8 @@ use api::{Error, MemberId};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use grpc::{MemberApi as _, UsageApi as _};
+use member::event_log::{Event, EventLog, Kind, Observation};
 use member::status::PeerStatus;
-use member::timeline::{Event, Kind, Observation, Timeline};
 use member::{Call, Input, Principal, Request, Response};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -64,7 +64,7 @@ impl<T: Clone> Cached<T> {
 /// The state from which inspections are served.
 pub struct Inspector {
     clock: Clock,
-    timeline: Mutex<Timeline>,
+    event_log: Mutex<EventLog>,
     /// Why the latest backup task failed, unless the backup has recovered since.
     backup_error: Mutex<Option<String>>,
     probes: Cached<Vec<PeerLink>>,
@@ -78,7 +78,7 @@ impl Inspector {
     pub fn new(clock: Clock) -> Inspector {
         Inspector {
             clock,
-            timeline: Mutex::default(),
+            event_log: Mutex::default(),
             backup_error: Mutex::default(),
             probes: Cached::default(),
             for_peers: Cached::default(),
@@ -91,19 +91,19 @@ impl Inspector {
         self.handler.get_or_init(|| Arc::downgrade(handler));
     }
 
-    /// Adds the changes of the member's state to the timeline.
+    /// Adds the changes of the member's state to the event log.
     pub fn observe(&self, observation: Observation) {
-        self.timeline.lock().observe(self.clock.now_ms(), observation);
+        self.event_log.lock().observe(self.clock.now_ms(), observation);
     }
 
-    /// Adds a successful step of a backup to the timeline.
+    /// Adds a successful step of a backup to the event log.
     pub fn record_backup(&self, text: impl Into<String>) {
         self.record(Event::change(Kind::Backup, MemberId::NONE, text));
     }
 
-    /// Adds an event to the timeline.
+    /// Adds an event to the event log.
     pub fn record(&self, event: Event) {
-        self.timeline.lock().record(self.clock.now_ms(), event);
+        self.event_log.lock().record(self.clock.now_ms(), event);
     }
 
     /// Notes that the backup has failed, or with `None` that it has recovered. A series of failures
@@ -133,12 +133,12 @@ pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
 
     let backup_error = inspector.backup_error.lock().clone().unwrap_or_default();
     let now_ms = inspector.clock.now_ms();
-    let timeline = inspector.timeline.lock();
+    let event_log = inspector.event_log.lock();
     for link in &mut peers {
-        link.outage = timeline.outage(now_ms, MemberId(link.member_id));
+        link.outage = event_log.outage(now_ms, MemberId(link.member_id));
     }
 
-    Inspection { timeline: timeline.events(now_ms), peers, backup_error, details }
+    Inspection { events: event_log.events(now_ms), peers, backup_error, details }
 }
 
 /// Inspects member `id` through its peer port.

@@ -45,11 +45,11 @@ impl Report {
     }
 }
 
-/// Waits until the timeline has an event with `text`.
+/// Waits until the event log has an event with `text`.
 fn wait_for_event(etcdctl: &Etcdctl, text: &str) {
     wait_until(text, || {
         let report: Value = serde_json::from_str(&etcdctl.run("check doctor -w json").out).ok()?;
-        report["timeline"].to_string().contains(text).then_some(())
+        report["events"].to_string().contains(text).then_some(())
     });
 }
 
@@ -377,8 +377,8 @@ fn failing_backup_shows_the_error_of_a_leader_behind_a_port_forward() {
 }
 
 #[test]
-fn timeline_has_alarms_membership_changes_and_automatic_actions() {
-    let dir = TempDir::for_cluster("timeline");
+fn event_log_has_alarms_membership_changes_and_automatic_actions() {
+    let dir = TempDir::for_cluster("event-log");
     let first = Launch::new(&oxetcd_binary(), &dir.join("m1"))
         .with_flags(&["--quota-backend-bytes=1kB"])
         .start();

@@ -15,6 +15,7 @@
 mod availability;
 mod backup;
 mod diagnose;
+pub mod event_log;
 mod gather;
 mod placement;
 mod progress;
@@ -24,7 +25,6 @@ mod sampler;
 mod space;
 mod summary;
 mod tenancy;
-pub mod timeline;
 mod trust;
 
 pub use availability::availability;
@@ -75,7 +75,7 @@ pub struct Member {
     pub probe: Option<Result<(), String>>,
     /// Whether the first read did not complete in time, although the member reports no stall.
     pub is_slow: bool,
-    /// The member's timeline and peer links. `None` if it is unreachable, runs Go etcd or denies
+    /// The member's event log and peer links. `None` if it is unreachable, runs Go etcd or denies
     /// access.
     pub inspection: Option<api::pb::oxetcdpb::Inspection>,
     pub state: Result<State, String>,

@@ -1,6 +1,6 @@
 //! Formats the `check doctor` report as text or JSON.
 
-use super::{Diagnostics, Finding, Member, Severity, availability, timeline};
+use super::{Diagnostics, Finding, Member, Severity, availability, event_log};
 use crate::output::Object;
 use crate::text::{self, masked};
 use std::time::Duration;
@@ -117,7 +117,7 @@ fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
 
 fn recent_events(diagnostics: &Diagnostics) -> String {
     let mut out = String::new();
-    for entry in timeline::merge(&diagnostics.members).iter().take(EVENTS_MAX) {
+    for entry in event_log::merge(&diagnostics.members).iter().take(EVENTS_MAX) {
         let age = text::age(Duration::from_millis(entry.event.age_ms));
         let observers = entry.observers().join(", ");
         out += &masked(&format!("{age:>8} ago: {} (seen by {observers})", entry.event.text));
@@ -140,17 +140,17 @@ fn summary(member: &Member) -> String {
     format!("{} ({}): {}", member.display_name(), member.endpoint, parts.join(", "))
 }
 
-/// Renders the report as the object that `docs/operations/doctor.md` describes.
+/// Renders the report as the object that `docs/reference/diagnostics.md` describes.
 fn json(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(","));
-    let events = timeline::merge(&diagnostics.members);
+    let events = event_log::merge(&diagnostics.members);
     let (sentence, _) = availability(diagnostics, findings);
 
     Object::default()
         .text("availability", &sentence)
         .raw("members", &list(diagnostics.members.iter().map(member_json).collect()))
         .raw("findings", &list(findings.iter().map(finding_json).collect()))
-        .raw("timeline", &list(events.iter().map(|entry| entry.to_json().to_string()).collect()))
+        .raw("events", &list(events.iter().map(|entry| entry.to_json().to_string()).collect()))
         .number("critical", count(findings, Severity::Critical))
         .number("warnings", count(findings, Severity::Warning))
         .number("notes", count(findings, Severity::Note))

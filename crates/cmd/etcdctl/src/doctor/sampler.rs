@@ -124,7 +124,7 @@ impl Sampler {
         let age_ms = age.as_millis() as u64;
 
         for member in &mut diagnostics.members {
-            for event in member.inspection.iter_mut().flat_map(|report| &mut report.timeline) {
+            for event in member.inspection.iter_mut().flat_map(|report| &mut report.events) {
                 event.age_ms += age_ms;
             }
             if let Liveness::Disconnected(Some(outage)) = &mut member.liveness {

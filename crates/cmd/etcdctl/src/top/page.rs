@@ -2,7 +2,7 @@
 
 use super::Sample;
 use super::table::{Cell, Order, Table};
-use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Severity, timeline};
+use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Severity, event_log};
 use crate::metrics::Interval;
 use crate::usage::{self, Rates, Usage};
 use crate::{limits, text};
@@ -77,7 +77,7 @@ impl Page {
 
         let mut tables = vec![
             member_table(members, now, before),
-            timeline_table(members),
+            event_log_table(members),
             Table::new(limits::HEADER, limits::merge(members).iter().map(limit_row)),
         ];
         let footnote = match usage::merge(members) {
@@ -307,8 +307,8 @@ fn member_row(member: &Member, interval: Option<Interval<'_>>) -> Vec<Cell> {
     ]
 }
 
-fn timeline_table(members: &[Member]) -> Table {
-    let row = |entry: timeline::Entry<'_>| {
+fn event_log_table(members: &[Member]) -> Table {
+    let row = |entry: event_log::Entry<'_>| {
         let style = if entry.event.is_fault { WARNING } else { Style::new() };
         vec![
             Cell::text(&entry.event.text).styled(style),
@@ -316,7 +316,7 @@ fn timeline_table(members: &[Member]) -> Table {
             Cell::text(entry.observers().join(",")),
         ]
     };
-    Table::new("EVENT|AGO|SEEN BY", timeline::merge(members).into_iter().map(row))
+    Table::new("EVENT|AGO|SEEN BY", event_log::merge(members).into_iter().map(row))
 }
 
 fn limit_row(row: &LimitUsage) -> Vec<Cell> {

@@ -2,7 +2,7 @@
 
 use super::action::base64;
 use super::{Console, Failure};
-use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Sampler, State, timeline};
+use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Sampler, State, event_log};
 use crate::metrics::Interval;
 use crate::usage::{self, Rates};
 use crate::{limits, web};
@@ -142,7 +142,7 @@ fn summarize(
         "members": Vec::from_iter(members.iter().map(|member| describe(member, committed))),
         "load": load,
         "findings": describe_findings(&findings),
-        "timeline": Vec::from_iter(timeline::merge(members).iter().map(timeline::Entry::to_json)),
+        "events": Vec::from_iter(event_log::merge(members).iter().map(event_log::Entry::to_json)),
         "usage": usage_report(members),
     })
 }

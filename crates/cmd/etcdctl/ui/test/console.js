@@ -130,7 +130,7 @@ test("the overview follows a dead member, a lost quorum and a dead cluster", asy
   await see("No quorum", "Fault tolerance");
   await see("quorum is lost", "Problems");
   await see("Writes unavailable");
-  await go("timeline");
+  await go("events");
   for (const text of ["m3 started", "m1 is unreachable", "there is no leader"])
     await see(text, "Events");
   await openKey("k");
@@ -142,7 +142,7 @@ test("the overview follows a dead member, a lost quorum and a dead cluster", asy
   await see("Not live. The last known state is from");
   await see(/^m3$/, "Members");
   await see(/^\d+$/, "Members");
-  await go("timeline");
+  await go("events");
   await see("m3 started", "Events");
 });
 
@@ -166,7 +166,7 @@ test("a stalled quorum and failed requests are shown as such", async () => {
   await see("No quorum", "Fault tolerance");
   await page.locator(".badge.critical", { hasText: "leader, stalled" }).waitFor();
   await page.locator(".u-series", { hasText: /Failed.*123/ }).waitFor();
-  await go("timeline");
+  await go("events");
   await see("See the cause and the fix");
 });
 
@@ -342,7 +342,7 @@ test("no page is wider than a phone's screen", async () => {
     ["usage", long],
     ["leases", long],
     ["access", long],
-    ["timeline", "m1 started"],
+    ["events", "m1 started"],
   ]) {
     await go(route);
     await see(text);

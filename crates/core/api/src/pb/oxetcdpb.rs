@@ -406,7 +406,7 @@ pub struct Inspection {
     /// What the member has seen since its process started, oldest first. It keeps the last 64 events
     /// of each kind.
     #[prost(message, repeated, tag = "1")]
-    pub timeline: ::prost::alloc::vec::Vec<TimelineEvent>,
+    pub events: ::prost::alloc::vec::Vec<ClusterEvent>,
     #[prost(message, repeated, tag = "2")]
     pub peers: ::prost::alloc::vec::Vec<PeerLink>,
     /// Why the member's latest backup task failed, or empty if it has recovered since.
@@ -452,7 +452,7 @@ impl ::prost::Name for InspectionDetails {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TimelineEvent {
+pub struct ClusterEvent {
     /// The time since the event. Unlike a timestamp, it is unaffected by a wrong clock.
     #[prost(uint64, tag = "1")]
     pub age_ms: u64,
@@ -469,14 +469,14 @@ pub struct TimelineEvent {
     #[prost(bool, tag = "5")]
     pub is_fault: bool,
 }
-impl ::prost::Name for TimelineEvent {
-    const NAME: &'static str = "TimelineEvent";
+impl ::prost::Name for ClusterEvent {
+    const NAME: &'static str = "ClusterEvent";
     const PACKAGE: &'static str = "oxetcdpb";
     fn full_name() -> ::prost::alloc::string::String {
-        "oxetcdpb.TimelineEvent".into()
+        "oxetcdpb.ClusterEvent".into()
     }
     fn type_url() -> ::prost::alloc::string::String {
-        "/oxetcdpb.TimelineEvent".into()
+        "/oxetcdpb.ClusterEvent".into()
     }
 }
 /// A member's connection to one peer.

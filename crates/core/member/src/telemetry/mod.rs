@@ -2,6 +2,6 @@
 
 pub mod actions;
 pub mod activity;
+pub mod event_log;
 pub mod events;
 pub mod stats;
-pub mod timeline;

@@ -69,7 +69,7 @@ struct Load {
 /// Runs the simulation for `seed`.
 ///
 /// # Errors
-/// Returns the failed check or the panic message, followed by the plan and a timeline.
+/// Returns the failed check or the panic message, followed by the plan and notes on the run.
 pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
     let episode = match seed % 10 {
         0 => Episode::LargeEntry,
@@ -91,8 +91,8 @@ pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
     driver.note(format!("{episode:?}, {load:?}"));
     let result = catch_panic(|| driver.run(episode));
 
-    let Driver { world, timeline, mut report, .. } = driver;
-    let context = format!("{:?}\n{}", world.plan, timeline.join("\n"));
+    let Driver { world, notes, mut report, .. } = driver;
+    let context = format!("{:?}\n{}", world.plan, notes.join("\n"));
     let result = result.and_then(|()| catch_panic(|| world.run()));
     let totals = result.map_err(|e| format!("{e}\n{context}"))?;
 
@@ -151,7 +151,7 @@ fn configure(plan: &mut Plan, episode: Episode, rng: &mut Rng) {
     plan.stall = (plan.unflushed_bytes / 4, stall_entries);
 }
 
-/// Returns the first digits of a member ID, as the trace prints it.
+/// Returns the first digits of a member ID, as the notes print it.
 fn short_id(id: u64) -> String {
     format!("{id:x}").chars().take(4).collect()
 }
@@ -168,8 +168,8 @@ struct Driver {
     load: Load,
     ticks: u64,
     /// The faults, and every change of a member's state.
-    timeline: Vec<String>,
-    /// The latest state of each member in the timeline.
+    notes: Vec<String>,
+    /// The latest state of each member in the notes.
     states: BTreeMap<u64, String>,
     report: Report,
 }
@@ -185,7 +185,7 @@ impl Driver {
             ids,
             load,
             ticks: 0,
-            timeline: Vec::new(),
+            notes: Vec::new(),
             states: BTreeMap::new(),
             report: Report::new(),
         }
@@ -235,7 +235,7 @@ impl Driver {
 
     fn note(&mut self, text: String) {
         let line = format!("{:>9}  {text}", seconds(self.now_us()));
-        self.timeline.push(line);
+        self.notes.push(line);
         self.world.log_event(|| text);
     }
 
@@ -300,7 +300,7 @@ impl Driver {
         self.world.call(id, CallKind::Read { linearizable: true }, Request::Range(range))
     }
 
-    /// Adds the state of member `id` to the timeline if it has changed.
+    /// Adds the state of member `id` to the notes if it has changed.
     fn record_state(&mut self, id: u64) {
         let now_us = self.now_us();
         let writer = &self.world.writers[&id];

@@ -1,4 +1,4 @@
-// The Timeline page: the events that the members have seen, also before the console was opened.
+// The Events page: the events that the members have seen, also before the console was opened.
 import { ago, timeBefore } from "./format.js";
 import { html, useState } from "./vendor/libraries.js";
 import { Badge, Card, Choice, Table } from "./widgets.js";
@@ -16,13 +16,13 @@ const COLUMNS = {
 export const Events = ({ events, empty }) =>
   html`<${Table} rows=${events} columns=${COLUMNS} empty=${empty} />`;
 
-export function Timeline({ cluster: { timeline } }) {
+export function EventLog({ cluster }) {
   const [kind, setKind] = useState("all");
-  const events = timeline.filter((event) => kind === "all" || event.kind === kind);
+  const events = cluster.events.filter((event) => kind === "all" || event.kind === kind);
 
-  const empty = timeline.length
+  const empty = cluster.events.length
     ? "There are no events of this kind."
-    : "The timeline needs a reachable oxetcd member and, with authentication, the root role.";
+    : "The event log needs a reachable oxetcd member and, with authentication, the root role.";
   const filter = html`<${Choice}
     label="Kind"
     options=${KINDS}

@@ -1,12 +1,12 @@
 //! The recent history of the cluster as one member has seen it, for operators.
 //!
 //! Most events are the differences between two [`Observation`]s. A change is therefore recorded
-//! however it arrives, in an entry or in a database snapshot. The timeline lives only in memory:
-//! after a restart, the other members' timelines cover the past.
+//! however it arrives, in an entry or in a database snapshot. The event log lives only in memory:
+//! after a restart, the other members' event logs cover the past.
 
 use crate::{Action, ActionCounts, Member, Stall, Stalls};
 use api::pb::etcdserverpb as pb;
-use api::pb::oxetcdpb::{Outage, TimelineEvent};
+use api::pb::oxetcdpb::{ClusterEvent, Outage};
 use api::{MemberId, Term};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -101,7 +101,7 @@ impl Observation {
 }
 
 impl<T> Member<T> {
-    /// Returns the input for [`Timeline::observe`].
+    /// Returns the input for [`EventLog::observe`].
     pub fn observation(&self) -> Observation {
         let status = self.raft.basic_status();
         let has_leader = status.leader != MemberId::NONE;
@@ -146,7 +146,7 @@ impl Absence {
 
 /// A bounded list of events. All times are milliseconds of the runtime's monotonic clock.
 #[derive(Debug, Default)]
-pub struct Timeline {
+pub struct EventLog {
     /// The events and their times, oldest first.
     events: VecDeque<(u64, Event)>,
     previous: Option<Observation>,
@@ -157,7 +157,7 @@ pub struct Timeline {
     next_reclaim_ms: u64,
 }
 
-impl Timeline {
+impl EventLog {
     /// Adds an event, and drops the oldest of its kind if there are too many.
     pub fn record(&mut self, at_ms: u64, event: Event) {
         let is_same_kind = |(_, other): &(u64, Event)| other.kind == event.kind;
@@ -274,8 +274,8 @@ impl Timeline {
     }
 
     /// Returns the events, oldest first.
-    pub fn events(&self, now_ms: u64) -> Vec<TimelineEvent> {
-        let describe = |(at_ms, event): &(u64, Event)| TimelineEvent {
+    pub fn events(&self, now_ms: u64) -> Vec<ClusterEvent> {
+        let describe = |(at_ms, event): &(u64, Event)| ClusterEvent {
             age_ms: now_ms.saturating_sub(*at_ms),
             kind: event.kind.name().to_owned(),
             member_id: event.subject.0,
@@ -364,27 +364,27 @@ mod tests {
         Observation { leader: None, connected: BTreeSet::new(), ..healthy() }
     }
 
-    fn lines(timeline: &Timeline) -> Vec<String> {
-        timeline.events.iter().map(|(at_ms, event)| format!("{at_ms} {}", event.text)).collect()
+    fn lines(event_log: &EventLog) -> Vec<String> {
+        event_log.events.iter().map(|(at_ms, event)| format!("{at_ms} {}", event.text)).collect()
     }
 
     #[test]
     fn only_long_outages_are_events_and_they_have_the_time_of_their_start() {
-        let mut timeline = Timeline::default();
-        timeline.observe(0, healthy());
-        timeline.observe(100, isolated());
-        timeline.observe(200, healthy());
+        let mut event_log = EventLog::default();
+        event_log.observe(0, healthy());
+        event_log.observe(100, isolated());
+        event_log.observe(200, healthy());
 
         for now_ms in [1000, 4000, 5000] {
-            timeline.observe(now_ms, isolated());
+            event_log.observe(now_ms, isolated());
         }
         let outage = Outage { duration_ms: 4000, is_lower_bound: false };
-        assert_eq!(timeline.outage(5000, PEER), Some(outage));
+        assert_eq!(event_log.outage(5000, PEER), Some(outage));
 
-        timeline.observe(6000, healthy());
-        assert_eq!(timeline.outage(6000, PEER), None);
+        event_log.observe(6000, healthy());
+        assert_eq!(event_log.outage(6000, PEER), None);
         assert_eq!(
-            lines(&timeline),
+            lines(&event_log),
             [
                 "0 m1 started",
                 "0 m2 is the leader of term 2",
@@ -398,37 +398,37 @@ mod tests {
 
     #[test]
     fn a_stall_is_one_event_unless_the_member_is_unreachable() {
-        let mut timeline = Timeline::default();
-        timeline.observe(0, healthy());
+        let mut event_log = EventLog::default();
+        event_log.observe(0, healthy());
         for now_ms in [100, 200] {
-            timeline
+            event_log
                 .observe(now_ms, Observation { stalls: [(PEER, Stall::Wal)].into(), ..healthy() });
         }
 
         let stalls = [(PEER, Stall::Replication)].into();
-        timeline.observe(300, Observation { stalls, ..isolated() });
-        assert_eq!(lines(&timeline)[2..], [format!("100 m2: {}", Stall::Wal)]);
+        event_log.observe(300, Observation { stalls, ..isolated() });
+        assert_eq!(lines(&event_log)[2..], [format!("100 m2: {}", Stall::Wal)]);
     }
 
     #[test]
     fn a_new_process_does_not_present_the_past_as_new() {
-        let mut timeline = Timeline::default();
-        timeline.observe(0, Observation { is_caught_up: false, ..isolated() });
-        timeline.observe(100, Observation { alarms: ["NOSPACE"].into(), ..isolated() });
+        let mut event_log = EventLog::default();
+        event_log.observe(0, Observation { is_caught_up: false, ..isolated() });
+        event_log.observe(100, Observation { alarms: ["NOSPACE"].into(), ..isolated() });
 
-        assert_eq!(lines(&timeline), ["0 m1 started"]);
-        assert!(timeline.outage(100, PEER).unwrap().is_lower_bound);
+        assert_eq!(lines(&event_log), ["0 m1 started"]);
+        assert!(event_log.outage(100, PEER).unwrap().is_lower_bound);
     }
 
     #[test]
     fn frequent_events_do_not_displace_those_of_other_kinds() {
-        let mut timeline = Timeline::default();
-        timeline.record(0, Event::fault(Kind::Alarm, MemberId::NONE, "rare"));
+        let mut event_log = EventLog::default();
+        event_log.record(0, Event::fault(Kind::Alarm, MemberId::NONE, "rare"));
         for now_ms in 0..1000 {
-            timeline.record(now_ms, Event::change(Kind::Election, PEER, "€".repeat(1000)));
+            event_log.record(now_ms, Event::change(Kind::Election, PEER, "€".repeat(1000)));
         }
 
-        let events = timeline.events(1000);
+        let events = event_log.events(1000);
         assert_eq!(events.len(), 1 + EVENTS_PER_KIND);
         assert_eq!(events[0].text, "rare");
         assert_eq!(events[1].age_ms, EVENTS_PER_KIND as u64);

@@ -1,7 +1,7 @@
-//! Merges the members' timelines into one.
+//! Merges the members' event logs into one.
 
 use super::Member;
-use api::pb::oxetcdpb::TimelineEvent;
+use api::pb::oxetcdpb::ClusterEvent;
 use serde_json::{Value, json};
 
 /// Maximum time between two members' reports of one event, in milliseconds. A member that restarts
@@ -11,7 +11,7 @@ const SPREAD_MAX_MS: u64 = 60_000;
 /// An event, with the time at which the first member saw it.
 #[derive(Debug)]
 pub struct Entry<'a> {
-    pub event: &'a TimelineEvent,
+    pub event: &'a ClusterEvent,
     observers: Vec<&'a Member>,
 }
 
@@ -39,7 +39,7 @@ impl Entry<'_> {
 pub fn merge(members: &[Member]) -> Vec<Entry<'_>> {
     let mut reports = Vec::new();
     for member in members {
-        let events = member.inspection.iter().flat_map(|inspection| &inspection.timeline);
+        let events = member.inspection.iter().flat_map(|inspection| &inspection.events);
         reports.extend(events.map(|event| (member, event)));
     }
     reports.sort_by_key(|(_, event)| std::cmp::Reverse(event.age_ms));
@@ -60,7 +60,7 @@ pub fn merge(members: &[Member]) -> Vec<Entry<'_>> {
 fn find_same<'e, 'a>(
     entries: &'e mut [Entry<'a>],
     member: &Member,
-    event: &TimelineEvent,
+    event: &ClusterEvent,
 ) -> Option<&'e mut Entry<'a>> {
     // An election is identified by its term, however late a member learns of it.
     let is_election = event.kind == "election" && !event.is_fault;
@@ -89,13 +89,13 @@ mod tests {
     use api::pb::oxetcdpb::Inspection;
 
     fn member(id: u64, events: &[(u64, &str)]) -> Member {
-        let event = |&(age_ms, text): &(u64, &str)| TimelineEvent {
+        let event = |&(age_ms, text): &(u64, &str)| ClusterEvent {
             age_ms,
             text: text.into(),
             ..Default::default()
         };
-        let timeline = events.iter().map(event).collect();
-        let inspection = Some(Inspection { timeline, ..Default::default() });
+        let events = events.iter().map(event).collect();
+        let inspection = Some(Inspection { events, ..Default::default() });
         Member { id, name: format!("m{id}"), inspection, ..Member::default() }
     }
 
