@@ -106,7 +106,7 @@ pub struct Member<T> {
     pub(crate) counters: Counters,
     pub(crate) events: events::EventLog,
     /// `None` unless the member has an audit log.
-    pub(crate) audit: Option<crate::audit::Witness>,
+    pub(crate) audit: Option<crate::audit::LateWrites>,
     pub(crate) out: Effects<T>,
 }
 

@@ -29,7 +29,7 @@ const KEY_BYTES_MAX: usize = 16 << 10;
 
 /// Produces the audit records that derive from applied entries.
 #[derive(Debug, Default)]
-pub struct Witness {
+pub struct LateWrites {
     records: Vec<Record>,
     peers: BTreeMap<MemberId, Peer>,
     /// See [`MemberStatus::installed_index`].
@@ -64,7 +64,7 @@ impl Write {
     }
 }
 
-impl Witness {
+impl LateWrites {
     /// Inspects a batch of entries before it is published and its proposals are completed.
     pub fn on_applied<T>(
         &mut self,
