@@ -21,6 +21,8 @@ pub enum Section {
     Logging,
     Tracing,
     Features,
+    Autopilot,
+    Audit,
     Backup,
     Unsafe,
 }
@@ -36,6 +38,8 @@ impl Section {
         (Section::Logging, "Logging"),
         (Section::Tracing, "Distributed tracing"),
         (Section::Features, "Features"),
+        (Section::Autopilot, "Autopilot"),
+        (Section::Audit, "Audit log"),
         (Section::Backup, "Backup and restore"),
         (Section::Unsafe, "Unsafe feature"),
     ];
@@ -252,15 +256,6 @@ settings! {
         enable_log_rotation: Bool, "enable-log-rotation", "false", "enable-log-rotation", "Enable log rotation of a single log-outputs file target.";
         log_rotation_config_json: Text, "log-rotation-config-json", "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", "log-rotation-config-json", "Configures log rotation if enabled with a JSON logger config. MaxSize(MB), MaxAge(days,0=no limit), MaxBackups(0=no limit), LocalTime(use computers local time), Compress(gzip).";
         warning_unary_request_duration: Duration, "warning-unary-request-duration", "300ms", "warning-unary-request-duration", "Set time duration after which a warning is logged if a unary request takes more than this duration.";
-        audit_log_path: Text, "audit-log-path", "", "audit-log-path", "File to which each write, auth change, membership change, snapshot download and denied request is appended as a line of JSON. Only in oxetcd.";
-        audit_log_on_stall: Text, "audit-log-on-stall", "block", "audit-log-on-stall", "What happens while the audit log cannot be written: 'block' the requests that it would record, or 'drop' and count their lines. Only in oxetcd.";
-        audit_log_reads: Bool, "audit-log-reads", "false", "audit-log-reads", "Also record reads and new watchers in the audit log. Only in oxetcd.";
-        audit_log_prefixes: List, "audit-log-prefixes", "", "audit-log-prefixes", "Comma-separated key prefixes whose reads and writes are audited. The default is all keys. Only in oxetcd.";
-        audit_log_exclude_prefixes: List, "audit-log-exclude-prefixes", "", "audit-log-exclude-prefixes", "Comma-separated key prefixes whose reads and writes are not audited. Only in oxetcd.";
-        audit_log_users: List, "audit-log-users", "", "audit-log-users", "Comma-separated users or certificate names whose reads and writes are audited. The default is all clients. Only in oxetcd.";
-        audit_log_exclude_users: List, "audit-log-exclude-users", "", "audit-log-exclude-users", "Comma-separated users or certificate names whose reads and writes are not audited. Only in oxetcd.";
-        audit_log_max_size: Size, "audit-log-max-size", "104857600", "audit-log-max-size", "Size at which the audit log is rotated, such as 100MiB. 0 disables rotation. Only in oxetcd.";
-        audit_log_max_backups: Uint, "audit-log-max-backups", "10", "audit-log-max-backups", "Number of rotated audit logs to keep. 0 keeps all. Only in oxetcd.";
     }
     Tracing {
         enable_distributed_tracing: Bool, "enable-distributed-tracing", "false", "enable-distributed-tracing", "Enable distributed tracing.";
@@ -274,10 +269,6 @@ settings! {
         compact_hash_check_time: Nanoseconds, "compact-hash-check-time", "1m0s", "compact-hash-check-time", "Duration of time between leader checks followers compaction hashes. Requires the CompactHashCheck feature gate.";
         compaction_batch_limit: Int, "compaction-batch-limit", "0", "compaction-batch-limit", "CompactionBatchLimit sets the maximum revisions deleted in each compaction batch. 0 means 1000.";
         compaction_sleep_interval: Duration, "compaction-sleep-interval", "0s", "compaction-sleep-interval", "Sets the sleep interval between each compaction batch. 0 means 10ms if --compaction-batch-limit is set, and no sleep otherwise.";
-        autopilot: Bool, "autopilot", "false", "autopilot", "Compact early near the quota, repair a damaged database, rejoin after a lost disk, and promote every learner. Bootstrapping then needs all initial members. Set it on all members. Only in oxetcd.";
-        autopilot_min_history: Duration, "autopilot-min-history", "5m0s", "autopilot-min-history", "History that autopilot keeps when it compacts early because the database nears its quota. Only in oxetcd.";
-        autopilot_remove_dead_after: Duration, "autopilot-remove-dead-after", "0s", "autopilot-remove-dead-after", "Time after which autopilot removes a member that does not respond. 0 never removes one. Only in oxetcd.";
-        autopilot_min_voters: Uint, "autopilot-min-voters", "3", "autopilot-min-voters", "Number of voting members (at least 3) that must remain when autopilot removes a dead one. Only in oxetcd.";
         limits_file: Text, "limits-file", "", "limits-file", "YAML file with limits per key prefix, user and certificate. It is reloaded when it changes. Only in oxetcd.";
         memory_limit: Size, "memory-limit", "0", "memory-limit", "Memory that the process may use, such as 512MiB or 4GB. All caches and buffers are sized to fit. 0 means the limit of the cgroup, or else the memory of the machine. Only in oxetcd.";
         background_cpu_percent: Uint, "background-cpu-percent", "25", "background-cpu-percent", "Percentage of the CPUs (1 to 100) that background work, such as compaction, defragmentation and large reads, may use before it yields to other requests. It always uses idle CPU time. Only in oxetcd.";
@@ -287,6 +278,23 @@ settings! {
         bootstrap_defrag_threshold_megabytes: Uint, "bootstrap-defrag-threshold-megabytes", "0", "bootstrap-defrag-threshold-megabytes", "Enable the defrag during etcd server bootstrap on condition that it will free at least the provided threshold of disk space. Needs to be set to non-zero value to take effect.";
         max_learners: Int, "max-learners", "1", "max-learners", "Set the max number of learner members allowed in the cluster membership.";
         downgrade_check_time: Duration, "downgrade-check-time", "5s", "downgrade-check-time", "Duration of time between two downgrade status checks. 0 disables the check.";
+    }
+    Autopilot {
+        autopilot: Bool, "autopilot", "false", "autopilot", "Compact early near the quota, repair a damaged database, rejoin after a lost disk, and promote every learner. Bootstrapping then needs all initial members. Set it on all members. Only in oxetcd.";
+        autopilot_min_history: Duration, "autopilot-min-history", "5m0s", "autopilot-min-history", "History that autopilot keeps when it compacts early because the database nears its quota. Only in oxetcd.";
+        autopilot_remove_dead_after: Duration, "autopilot-remove-dead-after", "0s", "autopilot-remove-dead-after", "Time after which autopilot removes a member that does not respond. 0 never removes one. Only in oxetcd.";
+        autopilot_min_voters: Uint, "autopilot-min-voters", "3", "autopilot-min-voters", "Number of voting members (at least 3) that must remain when autopilot removes a dead one. Only in oxetcd.";
+    }
+    Audit {
+        audit_log_path: Text, "audit-log-path", "", "audit-log-path", "File to which each write, auth change, membership change, snapshot download and denied request is appended as a line of JSON. Only in oxetcd.";
+        audit_log_on_stall: Text, "audit-log-on-stall", "block", "audit-log-on-stall", "What happens while the audit log cannot be written: 'block' the requests that it would record, or 'drop' and count their lines. Only in oxetcd.";
+        audit_log_reads: Bool, "audit-log-reads", "false", "audit-log-reads", "Also record reads and new watchers in the audit log. Only in oxetcd.";
+        audit_log_prefixes: List, "audit-log-prefixes", "", "audit-log-prefixes", "Comma-separated key prefixes whose reads and writes are audited. The default is all keys. Only in oxetcd.";
+        audit_log_exclude_prefixes: List, "audit-log-exclude-prefixes", "", "audit-log-exclude-prefixes", "Comma-separated key prefixes whose reads and writes are not audited. Only in oxetcd.";
+        audit_log_users: List, "audit-log-users", "", "audit-log-users", "Comma-separated users or certificate names whose reads and writes are audited. The default is all clients. Only in oxetcd.";
+        audit_log_exclude_users: List, "audit-log-exclude-users", "", "audit-log-exclude-users", "Comma-separated users or certificate names whose reads and writes are not audited. Only in oxetcd.";
+        audit_log_max_size: Size, "audit-log-max-size", "104857600", "audit-log-max-size", "Size at which the audit log is rotated, such as 100MiB. 0 disables rotation. Only in oxetcd.";
+        audit_log_max_backups: Uint, "audit-log-max-backups", "10", "audit-log-max-backups", "Number of rotated audit logs to keep. 0 keeps all. Only in oxetcd.";
     }
     Backup {
         backup_url: Text, "backup-url", "", "backup-url", "URL to back up to continuously: file:///DIR, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. Set it on all members. Only in oxetcd.";
