@@ -7,7 +7,7 @@ use crate::Result;
 
 /// Files shipped with the binaries. None may start with `etcd`, because users install with the glob
 /// `etcd-v*/etcd*`.
-const EXTRA_FILES: [&str; 12] = [
+const EXTRA_FILES: [&str; 13] = [
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
@@ -19,6 +19,7 @@ const EXTRA_FILES: [&str; 12] = [
     "examples",
     "packaging/README.md",
     "crates/server/README.md",
+    "testing/bench/README.md",
     "crates/cmd/etcdctl/ui/vendor/LICENSES.txt",
 ];
 

@@ -96,7 +96,7 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
         return Ok(());
     }
     outln!("FAIL: {}", hit.join("\nFAIL: "));
-    Err("the run failed; docs/performance.md describes the pass rule".into())
+    Err("the run failed; testing/bench/README.md describes the pass rule".into())
 }
 
 fn plan(parsed: &ParsedArgs) -> Result<Plan, CommandError> {

@@ -1,5 +1,5 @@
-//! The load that a Kubernetes cluster puts on etcd. `docs/performance.md` describes the workload
-//! and its pass rule.
+//! The load that a Kubernetes cluster puts on etcd. `testing/bench/README.md` describes the
+//! workload and its pass rule.
 //!
 //! ```text
 //! preload ─► traffic (writes, reads, watches) ─────┬─► model: is the response or event correct?
