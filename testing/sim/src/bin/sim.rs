@@ -25,6 +25,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
        sim --scenarios [--seeds FROM..TO] [--only NAME] [--verbose]
        sim --mutants [--seeds FROM..TO] [--only NAME] [--shrink S]      (requires the cargo \
                      feature mutants)
+       sim --list scenarios|mutants
        sim --sweep SEED|FROM..TO [--steps N] [--stride N] [--seconds S] [--at-least N]
        sim --crash-at OPERATION:lose|random|keep --seeds SEED..SEED+1 [--steps N] [--verbose]
 
@@ -45,6 +46,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
   --mutants          enable each deliberate bug in turn; fail if no seed detects it
   --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a \
                      trigger never occurs
+  --list KIND        print the name and the bug of each scenario or mutant
   --shrink S         spend up to S seconds shrinking a failure, then print the reproducer and its \
                      last events
                      (default 60; 0 with --mutants)
@@ -89,6 +91,8 @@ struct Args {
     users: bool,
     shrink_timeout: Option<Duration>,
     repro: Option<Repro>,
+    /// The names and bugs that `--list` prints.
+    list: Option<Vec<(&'static str, &'static str)>>,
 }
 
 impl Args {
@@ -106,6 +110,14 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
+    if let Some(bugs) = &args.list {
+        let width = bugs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+        for (name, bug) in bugs {
+            println!("{name:width$}  {bug}");
+        }
+        return ExitCode::SUCCESS;
+    }
 
     let failed = match args {
         Args { crash_at: Some((at, mode)), .. } => replay(&args, at, mode),
@@ -534,6 +546,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
         users: false,
         shrink_timeout: None,
         repro: None,
+        list: None,
     };
 
     while let Some(flag) = args.next() {
@@ -562,6 +575,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
             "--users" => parsed.users = true,
             "--shrink" => parsed.shrink_timeout = Some(Duration::from_secs(number(&value()?)?)),
             "--repro" => parsed.repro = Some(value()?.parse()?),
+            "--list" => parsed.list = Some(bugs_of(&value()?)?),
             other => return Err(format!("unknown flag {other}")),
         }
     }
@@ -572,6 +586,15 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
     }
 
     Ok(parsed)
+}
+
+/// Returns the name and the bug of each scenario or of each mutant.
+fn bugs_of(kind: &str) -> Result<Vec<(&'static str, &'static str)>, String> {
+    match kind {
+        "scenarios" => Ok(sim::cluster::SCENARIOS.iter().map(|s| (s.name, s.bug)).collect()),
+        "mutants" => Ok(failpoint::mutant::MUTANTS.to_vec()),
+        other => Err(format!("--list takes scenarios or mutants, not {other}")),
+    }
 }
 
 fn range(text: &str) -> Result<std::ops::Range<u64>, String> {

@@ -1,5 +1,5 @@
-//! Scenarios that recreate the conditions of known etcd bugs (T1 to T27 in docs/TESTING.md, which
-//! also lists related tests).
+//! Scenarios that recreate the conditions of known bugs. `t01` to `t27` are bugs that Go etcd has
+//! had. `sim --list scenarios` prints them all.
 //!
 //! Each scenario adjusts a seed's plan to make the bug's trigger condition likely, and names a
 //! counter that shows that it occurred.

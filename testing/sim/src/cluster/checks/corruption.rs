@@ -146,7 +146,7 @@ fn find_value(file: &[u8], model: &Model, first: u64) -> Option<Vec<usize>> {
 }
 
 /// Checks that the compaction hash check is inconclusive if peer `other` returns no hash, or a hash
-/// of different revisions (T26 in docs/TESTING.md).
+/// of different revisions (scenario `t26_one_member_diverges`).
 fn check_incomparable(
     own: MemberId,
     compaction: KvHash,
