@@ -13,7 +13,8 @@
 //! overwrites an earlier `damaged/N`. Only an undo empties one, by putting its files back in use.
 
 use super::restart::{Restart, RestartCause};
-use crate::{Fatal, Layout, Provenance, format};
+use crate::format::{self, FormatError};
+use crate::{Fatal, Layout, Provenance};
 use api::{ClusterId, Identity, LogIndex, LogPosition};
 use disk::{File, LockKind, OpenOptions, SharedDisk};
 use serde::{Deserialize, Serialize};
@@ -113,7 +114,7 @@ pub fn kept_files(disk: &SharedDisk, layout: &Layout) -> Result<Vec<KeptFiles>, 
     for name in list(disk, &parent).map_err(failed)? {
         let Ok(number) = name.parse() else { continue };
         let kept = layout.kept(number);
-        let plan = read_plan(disk, &kept.data.join(FINISHED_PLAN)).ok().flatten();
+        let plan = read_plan(disk, &kept.data.join(FINISHED_PLAN)).ok().and_then(Result::ok);
         all.push(KeptFiles {
             number,
             has_backend: disk.exists(&kept.db).map_err(failed)?,
@@ -244,8 +245,8 @@ pub enum Resumed {
 /// Finishes a replacement that a crash has interrupted. Call it before reading the data directory.
 ///
 /// # Errors
-/// The plan is damaged or does not fit `layout`, another process is carrying it out, or the disk
-/// failed.
+/// The plan is damaged, has a newer format or does not fit `layout`, another process is carrying it
+/// out, or the disk failed.
 pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<Resumed, Fatal> {
     let path = layout.repair_plan();
     match disk.exists(&path) {
@@ -265,12 +266,16 @@ pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<Resumed, Fatal> {
     }
 
     let _lock = lock(disk, layout)?;
-    let Some(plan) = read_plan(disk, &path).map_err(|e| Fatal::reading(&path, &e))? else {
-        return Err(Fatal::Corrupt(format!(
-            "a repair was interrupted, and its plan {} is damaged; move the data directory away, \
-             and replace this member",
-            path.display()
-        )));
+    let plan = match read_plan(disk, &path).map_err(|e| Fatal::reading(&path, &e))? {
+        Ok(plan) => plan,
+        Err(FormatError::Newer(version)) => return Err(format::newer_file(&path, version)),
+        Err(FormatError::Damaged) => {
+            return Err(Fatal::Corrupt(format!(
+                "a repair was interrupted, and its plan {} is damaged; move the data directory \
+                 away, and replace this member",
+                path.display()
+            )));
+        }
     };
     if plan.has_wal_dir != has_wal_dir(layout) {
         return Err(Fatal::Config(format!(
@@ -412,10 +417,10 @@ fn remove_dir(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads a plan. Returns `None` if it is invalid.
-fn read_plan(disk: &SharedDisk, path: &Path) -> io::Result<Option<Plan>> {
+/// Reads a plan. The inner error means that the file is readable, but cannot be decoded.
+fn read_plan(disk: &SharedDisk, path: &Path) -> io::Result<Result<Plan, FormatError>> {
     let json = disk.read(path, PLAN_BYTES_MAX)?;
-    Ok(format::parse(&json).ok())
+    Ok(format::parse(&json))
 }
 
 fn write_plan(disk: &SharedDisk, layout: &Layout, plan: &Plan) -> io::Result<()> {
