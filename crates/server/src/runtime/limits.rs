@@ -8,7 +8,7 @@ use api::pb::oxetcdpb::{LimitUsage, LimitsResponse};
 use arc_swap::ArcSwap;
 use member::Fatal;
 use member::access::Requester;
-use member::limits::{Demand, Limiter, Permit, Refusal, Resource, Rule};
+use member::limits::{Demand, Limiter, NameKind, Permit, Refusal, Resource, Rule, Selector};
 use metrics::{LimitStats, LimitsStats};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -158,7 +158,7 @@ impl TenantLimits {
 
     /// Returns a nonzero checksum of the rules that does not depend on their order.
     fn fingerprint(&self) -> u32 {
-        let mut rules: Vec<_> = self.rules.load().iter().map(|rule| format!("{rule:?}")).collect();
+        let mut rules: Vec<_> = self.rules.load().iter().map(canonical_form).collect();
         rules.sort();
 
         let digest = Sha256::digest(rules.concat());
@@ -240,4 +240,19 @@ impl TenantLimits {
         }
         *self.highest_use.lock() = highest_use;
     }
+}
+
+/// Returns the text from which the fingerprint of `rule` is computed. It must not change for an
+/// existing rule, because the doctor compares the fingerprints of members of different releases.
+fn canonical_form(rule: &Rule) -> String {
+    let Rule { name, is_enforced, selector, except, maximums } = rule;
+    let (kind, subject) = match selector {
+        Selector::Prefix(prefix) => ("prefix", prefix),
+        Selector::EachChildOf(prefix) => ("each-child-of", prefix),
+        Selector::Client(NameKind::User, name) => ("user", name),
+        Selector::Client(NameKind::Certificate, name) => ("certificate", name),
+    };
+    let maximums = Vec::from_iter(maximums.iter().map(|(resource, max)| (resource.name(), max)));
+
+    serde_json::json!([&**name, is_enforced, kind, subject, except, maximums]).to_string()
 }
