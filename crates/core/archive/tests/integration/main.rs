@@ -2,6 +2,7 @@
 
 mod cost;
 mod envelope;
+mod formats;
 mod inventory;
 mod restore;
 mod uploader;

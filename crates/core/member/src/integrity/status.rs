@@ -172,3 +172,15 @@ impl DatabaseRequest {
 pub(crate) fn repairing(secret: &[u8; 16]) -> PeerStatus {
     PeerStatus::Repairing { secret_hash: Sha256::digest(secret).into() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_is_hashed_as_in_release_0_1_0() {
+        let published = include_bytes!("../../testdata/v0.1.0/peers/status-repairing.json");
+
+        assert_eq!(repairing(b"0123456789abcdef").encode(), published);
+    }
+}

@@ -5,6 +5,7 @@ mod auto_compaction;
 mod boot;
 mod cluster;
 mod copies;
+mod formats;
 mod limits;
 mod physical_compactions;
 mod repair_plans;

@@ -5,6 +5,7 @@ mod audit;
 mod auto_membership;
 mod disks;
 mod failover;
+mod formats;
 mod harness;
 mod health;
 mod leases;
