@@ -7,6 +7,7 @@ mod cli;
 mod cluster;
 mod docs;
 mod faults;
+mod formats;
 mod proxy;
 mod server;
 mod tenancy;

@@ -1,0 +1,192 @@
+//! Upgrades from release 0.1.0: the programs open the data directory and the backups that it wrote.
+//!
+//! `testdata/record-release` has recorded them. The archive holds the directory `data` of a member
+//! that was killed, its backup `plain`, and the backup `sealed` of another member, with its keys.
+//! A failure means that an upgrade would break, so never record the files of a release again.
+
+use crate::tools::{Etcdctl, wait_until};
+use api::pb::oxetcdpb::{LimitsRequest, LimitsResponse};
+use oxetcd_e2e::http;
+use oxetcd_e2e::paths::{oxetcd_binary, source};
+use oxetcd_e2e::process::{Launch, Server, stdout_of};
+use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::Wire;
+use serde_json::{Value, json};
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
+
+const RELEASE: &str = "testing/e2e/testdata/v0.1.0";
+
+/// The state of the member at revision 7, which is its last.
+const KEYS: &str = "color\nblue\nleased\nyes\n";
+const HASH: u32 = 3_162_867_757;
+const DIGEST: u64 = 2_777_143_424_683_673_983;
+const LINEAGE: u64 = 0x1_c61e_f115;
+const TIMELINE: &str = "0001-cdf818194e3a8c32-2930d058";
+/// The only sample in `revision.ages`.
+const SAMPLED_REVISION: i64 = 5;
+const SAMPLED_AGE_MS: u64 = 11_901;
+
+/// The hash that both backups have at revision 5, which a restore reaches through a change file.
+const HASH_AT_5: u32 = 2_025_966_678;
+/// The hash of `sealed` at revision 7. Its lease has another ID than that in `plain`.
+const SEALED_HASH: u32 = 760_790_238;
+
+/// The extracted files of the release.
+struct Files(TempDir);
+
+impl Files {
+    fn extract() -> Files {
+        let dir = TempDir::for_cluster("formats");
+        let archive = source(RELEASE).join("files.tar.gz");
+        stdout_of(Command::new("tar").arg("-xzmf").arg(archive).arg("-C").arg(dir.path()));
+        Files(dir)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.0.join(name).display().to_string()
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.0.join(name)).unwrap()
+    }
+
+    fn start(&self, data_dir: &str, flags: &[&str]) -> (Server, Etcdctl) {
+        let server =
+            Launch::new(&oxetcd_binary(), &self.0.join(data_dir)).with_flags(flags).start();
+        let etcdctl = Etcdctl::new(&server.client_url());
+        (server, etcdctl)
+    }
+
+    /// Runs `etcdctl backup COMMAND` on the backup `name`, and returns its JSON output.
+    fn backup(&self, command: &str, name: &str, flags: &str) -> Value {
+        let line = format!("backup {command} file://{} {flags} -w json", self.path(name));
+        serde_json::from_str(&Etcdctl::new("unused:2379").ok(&line)).unwrap()
+    }
+
+    /// Starts the member with its backup, writes revision 8, and waits until that can be restored.
+    /// Returns the timelines.
+    fn continue_backup(&self) -> Value {
+        let url = format!("--backup-url=file://{}", self.path("plain"));
+        let (_server, etcdctl) = self.start("data", &[&url, "--backup-interval=100ms"]);
+        etcdctl.ok("put color yellow");
+
+        let timelines = wait_until("the upload of revision 8", || {
+            let timelines = self.backup("list", "plain", "");
+            let newest_window = timelines.as_array()?.last()?["restorable"].as_array()?.last()?;
+            let is_uploaded = newest_window["to"]["revision"] == 8;
+            is_uploaded.then_some(timelines)
+        });
+
+        assert_eq!(self.backup("verify", "plain", "")["hash"], hash_kv(&etcdctl));
+        timelines
+    }
+}
+
+fn hash_kv(etcdctl: &Etcdctl) -> Value {
+    let hashes: Value = serde_json::from_str(&etcdctl.ok("endpoint hashkv -w json")).unwrap();
+    hashes[0]["HashKV"]["hash"].clone()
+}
+
+#[track_caller]
+fn assert_has_the_data(etcdctl: &Etcdctl) {
+    assert_eq!(etcdctl.ok("get a z"), KEYS);
+    assert_eq!(etcdctl.ok("user get alice"), "User: alice\nRoles: reader\n");
+    assert!(etcdctl.ok("lease list").starts_with("found 1 leases"));
+}
+
+#[test]
+fn member_starts_with_its_data_and_its_history() {
+    let files = Files::extract();
+    let (server, etcdctl) = files.start("data", &[]);
+
+    assert_has_the_data(&etcdctl);
+    assert_eq!(hash_kv(&etcdctl), HASH);
+
+    let peer_url = server.launch().peer_url();
+    let (_, body) = http::get(peer_url.trim_start_matches("http://"), "/oxetcd/v1/status");
+    let status: Value = serde_json::from_str(&body).unwrap();
+    let digests = status["running"]["digests"].as_object().unwrap();
+    assert!(digests.values().any(|digest| *digest == DIGEST), "{body}");
+
+    // A provenance that was set aside has no lineage, and a backend with another stamp is a copy.
+    let provenance = &status["running"]["provenance"];
+    assert_eq!(provenance["lineage"], LINEAGE);
+    assert_eq!(provenance["copied_at"], 0);
+    assert_eq!(provenance["vote_floor"], json!({"term": 0, "index": 0}));
+}
+
+#[test]
+fn revisions_keep_their_ages() {
+    let files = Files::extract();
+    let name = "data/member/revision.ages";
+    let recorded = files.read(name);
+
+    let _running = files.start("data", &["--auto-compaction-retention=1h"]);
+    let saved = wait_until("new ages", || Some(files.read(name)).filter(|text| *text != recorded));
+
+    let ages: Value = serde_json::from_str(saved.lines().next().unwrap()).unwrap();
+    assert_eq!(ages["samples"][0]["revision"], SAMPLED_REVISION);
+    assert!(ages["samples"][0]["age_ms"].as_u64().unwrap() >= SAMPLED_AGE_MS, "{ages}");
+}
+
+#[test]
+fn plain_and_encrypted_backups_are_restored() {
+    let files = Files::extract();
+    let identity = files.path("identity");
+    let keys = format!("--identity-file {identity} --auth-key-file {}", files.path("secret"));
+
+    for (name, keys, hash) in [("plain", "", HASH), ("sealed", keys.as_str(), SEALED_HASH)] {
+        assert_eq!(files.backup("verify", name, &format!("{keys} --to 5"))["hash"], HASH_AT_5);
+
+        let data_dir = format!("{name}.etcd");
+        let flags = format!("{keys} --keep-revision --data-dir {}", files.path(&data_dir));
+        Etcdctl::new("unused:2379")
+            .ok(&format!("backup restore file://{} {flags}", files.path(name)));
+
+        let (_server, etcdctl) = files.start(&data_dir, &[]);
+        assert_has_the_data(&etcdctl);
+        assert_eq!(hash_kv(&etcdctl), hash, "{name}");
+    }
+}
+
+#[test]
+fn member_that_was_upgraded_in_place_continues_its_timeline() {
+    let files = Files::extract();
+    let name = "data/member/backup.timeline";
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+    let directory = fs::metadata(files.path("data/member")).unwrap();
+    let location = format!("{} {} {}", boot_id.trim(), directory.dev(), directory.ino());
+    fs::write(files.path(name), files.read(name).replace("BOOT_ID DEVICE INODE", &location))
+        .unwrap();
+
+    let timelines = files.continue_backup();
+
+    assert_eq!(timelines.as_array().unwrap().len(), 1, "{timelines}");
+    assert_eq!(timelines[0]["timeline"], TIMELINE);
+}
+
+#[test]
+fn member_that_was_upgraded_with_a_reboot_supersedes_its_timeline() {
+    let timelines = Files::extract().continue_backup();
+
+    assert_eq!(timelines[0]["role"], "superseded", "{timelines}");
+    assert_eq!(timelines[1]["role"], "current", "{timelines}");
+}
+
+/// The fingerprint covers every field of every limit. The doctor compares it between members.
+#[tokio::test]
+async fn limits_file_keeps_its_meaning_and_its_fingerprint() {
+    const FINGERPRINT: u32 = 3_214_766_008;
+
+    let flag = format!("--limits-file={}", source(RELEASE).join("limits.yaml").display());
+    let dir = TempDir::new("formats");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[&flag]).start();
+
+    let wire = Wire::retrying(&server.client_url());
+    let response: Result<LimitsResponse, _> =
+        wire.unary("/oxetcdpb.Usage/Limits", &LimitsRequest::default()).await;
+
+    assert_eq!(response.unwrap().fingerprint, FINGERPRINT);
+}
