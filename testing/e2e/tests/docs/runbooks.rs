@@ -17,6 +17,7 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 const DOCUMENT: &str = "docs/operations/runbooks.md";
+const BACKUP_GUIDE: &str = "docs/operations/backup.md";
 const ADDRESSES: [&str; 4] = ["10.0.0.11", "10.0.0.12", "10.0.0.13", "10.0.0.14"];
 const MACHINES: [&str; 5] = ["m1", "m2", "m3", "m4", "admin"];
 /// Index of the machine that has the CAs and runs no member.
@@ -46,16 +47,21 @@ fn block(prefix: &str) -> String {
     found.unwrap_or_else(|| panic!("no block begins with {prefix}")).to_owned()
 }
 
-/// Returns the machine index and command of each line in a section's code blocks.
-fn lines(heading: &str) -> Vec<(usize, String)> {
-    let doc = read_source(DOCUMENT);
+/// Returns the text of a document's section.
+fn section(document: &str, heading: &str) -> String {
+    let doc = read_source(document);
     let (_, after) = doc
         .split_once(&format!("\n## {heading}\n"))
         .unwrap_or_else(|| panic!("no chapter {heading}"));
-    let section = after.split("\n## ").next().expect("split yields at least one item");
+    after.split("\n## ").next().expect("split yields at least one item").to_owned()
+}
+
+/// Returns the machine index and command of each line in a section's code blocks.
+fn lines(heading: &str) -> Vec<(usize, String)> {
+    let section = section(DOCUMENT, heading);
 
     // Blocks without a language have lines of the form `m1$ command`.
-    let blocks = code_blocks(section).filter(|(language, _)| language.is_empty());
+    let blocks = code_blocks(&section).filter(|(language, _)| language.is_empty());
     let commands = blocks.flat_map(|(_, code)| code.lines()).map(|line| {
         let (machine, command) =
             line.split_once("$ ").unwrap_or_else(|| panic!("{line}: missing machine prompt"));
@@ -401,9 +407,55 @@ fn cluster_is_recovered_in_one_command() {
 
         let mut commands = lines("Permanently lost quorum");
         commands[0].1 += " <<<recover";
+        commands.retain(|(_, line)| !line.contains("ETCD_JOIN"));
         env.run_lines(commands);
 
         env.check(3, KEPT.0, Some(KEPT.1));
+        env.check(3, "/registry/later", Some("that"));
+    });
+}
+
+/// Follows the backup guide, and then loses the quorum with the settings that the restore has left.
+#[test]
+fn cluster_is_restored_to_a_time_and_then_recovered_without_autopilot() {
+    oxetcd_e2e::long_test!();
+    on_machines(|| {
+        let url = "file:///backup/continuous";
+        let settings = format!("ETCD_BACKUP_URL={url}\nETCD_BACKUP_INTERVAL=1s\n");
+        let mut env = RunbookEnv::new(3, false, &settings);
+        let wait_for_backup = |point: &str| {
+            env.shell_ok(0, &format!("until etcdctl backup verify {url} --to {point}; do :; done"));
+        };
+
+        wait_for_backup("latest");
+        let time = env.shell_ok(0, "date -u +%FT%T.%3NZ").trim().to_owned();
+        wait_for_backup("latest");
+        env.etcdctl("del --prefix /registry/");
+        wait_for_backup(&time);
+
+        // An earlier replacement leaves this setting, with which m1 would not restore.
+        env.shell_ok(0, "echo ETCD_JOIN=http://10.0.0.12:2380 >>/etc/default/etcd");
+
+        // Each shell block is one step, which runs on all hosts.
+        let guide = section(BACKUP_GUIDE, "Restore a cluster")
+            .replace("s3://my-bucket/production", url)
+            .replace("2027-01-03T11:59:17Z", &time);
+        for (_, step) in code_blocks(&guide).filter(|(language, _)| *language == "sh") {
+            for n in 0..3 {
+                env.run_lines(step.lines().map(|line| (n, line.to_owned())).collect());
+            }
+            env.wait_for_starts();
+        }
+        env.check(3, "/registry/later", Some("that"));
+
+        // m3 keeps its old data, which the runbook must move away.
+        env.lose_disk(1);
+        env.server(2).kill();
+        env.shell_ok(0, "until etcdctl cluster recover --dry-run --command-timeout=1s; do :; done");
+
+        let mut commands = lines("Permanently lost quorum");
+        commands[0].1 += " --yes";
+        env.run_lines(commands);
         env.check(3, "/registry/later", Some("that"));
     });
 }

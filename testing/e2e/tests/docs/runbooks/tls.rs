@@ -284,6 +284,7 @@ fn hardened_cluster_recovers_from_lost_quorum() {
 
         let mut commands = lines("Permanently lost quorum");
         commands[0].1 += &format!(" {user} --yes");
+        commands.retain(|(_, line)| !line.contains("ETCD_JOIN"));
         env.run_lines(commands);
         env.check(3, "/registry/later", Some("that"));
 
