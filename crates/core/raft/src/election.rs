@@ -4,6 +4,7 @@
 //! candidate's own vote, like any other, counts only once it is durable.
 
 use crate::config::{Error, Role};
+use crate::failover::Failover;
 use crate::logging::emit;
 use crate::quorum::VoteResult;
 use crate::state::Raft;
@@ -134,9 +135,14 @@ impl Raft {
     fn become_candidate(&mut self) {
         assert!(self.role != Role::Leader, "a leader can't become a candidate");
 
+        let is_early = self.failover.is_some();
         self.reset(self.term + 1);
         self.vote = self.id;
         self.role = Role::Candidate;
+
+        if is_early {
+            self.failover = Some(Failover::new(MemberId::NONE, self.config.election_tick));
+        }
         emit!(self.logs, Info, "{:x} became candidate at term {}", self.id, self.term);
     }
 

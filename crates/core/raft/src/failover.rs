@@ -23,8 +23,8 @@ struct Rank {
     id: MemberId,
 }
 
-/// The state of an early election. A message from the leader, a new term or the election timeout
-/// clears it.
+/// The state of an early election. A message from the leader, another node's new term or the
+/// election timeout clears it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Failover {
     pub lost_leader: MemberId,
@@ -32,6 +32,12 @@ pub(crate) struct Failover {
     ticks_left: usize,
     /// The best candidate so far.
     best: Option<Rank>,
+}
+
+impl Failover {
+    pub fn new(lost_leader: MemberId, election_tick: usize) -> Failover {
+        Failover { lost_leader, ticks_left: election_tick / 2, best: None }
+    }
 }
 
 impl Raft {
@@ -68,12 +74,12 @@ impl Raft {
 
     /// Starts an early election. Until it ends, clients are told that `lost_leader` leads.
     pub fn start_failover(&mut self, lost_leader: MemberId) {
-        let ticks_left = self.config.election_tick / 2;
-        self.failover = Some(Failover { lost_leader, ticks_left, best: None });
+        self.failover = Some(Failover::new(lost_leader, self.config.election_tick));
         self.campaign_early();
     }
 
-    /// Repeats the pre-vote of an early election, unless its time is up.
+    /// Repeats the requests of an early election, unless its time is up. The links have just
+    /// failed, so they may have lost those too.
     pub fn tick_failover(&mut self) {
         let Some(failover) = &mut self.failover else { return };
 
@@ -83,8 +89,16 @@ impl Raft {
         }
     }
 
-    /// Starts or repeats this node's pre-vote, unless it has seen a better candidate.
+    /// Starts or repeats this node's campaign, unless it has seen a better candidate.
     fn campaign_early(&mut self) {
+        if self.role == Role::Candidate {
+            for voter in self.tracker.config.voters.ids() {
+                if voter != self.id && !self.tracker.has_voted(voter) {
+                    self.request_vote(Campaign::Vote, voter);
+                }
+            }
+            return;
+        }
         if self.role == Role::PreCandidate {
             // A voter that granted an earlier request may hear the leader again by now.
             self.tracker.reset_votes();
@@ -128,7 +142,9 @@ impl Raft {
     /// asks a worse one for its pre-vote.
     pub fn rank_pre_candidate(&mut self, request: &Message) -> bool {
         let Some(failover) = &mut self.failover else { return true };
-        let mut is_ordered = failover.ticks_left > 0 && request.term > self.term;
+        let has_won_pre_vote = self.role == Role::Candidate;
+        let mut is_ordered =
+            failover.ticks_left > 0 && request.term > self.term && !has_won_pre_vote;
         if failpoint::mutant!("failoverUnordered") {
             is_ordered = false;
         }

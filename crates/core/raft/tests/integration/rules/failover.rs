@@ -82,6 +82,24 @@ fn pre_votes_of_different_rounds_do_not_add_up() {
 }
 
 #[test]
+fn early_candidate_asks_the_silent_voters_again() {
+    let mut raw = disconnected();
+    for voter in [2, 3] {
+        step(&mut raw, from(voter, MessageType::MsgPreVoteResp, 2));
+    }
+    step(&mut raw, from(2, MessageType::MsgVoteResp, 2));
+    assert_eq!(raw.last_known_leader(), MemberId::NONE);
+
+    raw.tick();
+    assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgVote).len(), 3);
+
+    // A better pre-candidate does not make it withdraw from the vote.
+    let request = from(4, MessageType::MsgPreVote, 3);
+    step(&mut raw, Message { index: LogIndex(9), log_term: Term(1), ..request });
+    assert_eq!(raw.basic_status().role, Role::Candidate);
+}
+
+#[test]
 fn leader_that_a_failed_candidate_deposes_campaigns_at_once() {
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().build_leader();
     let higher_term = term(&raw) + 1;
