@@ -180,7 +180,8 @@ impl std::fmt::Display for Obstacle {
                  member, and check that this is its peer URL"
             ),
             Obstacle::NoCluster => f.write_str(
-                "no peer belongs to a cluster yet; bootstrap one with --initial-cluster-state=new",
+                "no peer belongs to a cluster yet; to bootstrap or restore one, remove --join and \
+                 set --initial-cluster-state=new",
             ),
             Obstacle::Restoring { name } => {
                 write!(f, "member {name} is restoring the backup; see its log for progress")
