@@ -53,6 +53,7 @@ fn lag_text(vars: &str, learner: &pb::Member) -> Option<String> {
         format!("check that it is running and reachable at {}", learner.peer_ur_ls.join(","));
     let text = match progress["state"].as_str()? {
         "StateSnapshot" => format!("{behind}, which is sending it a database snapshot"),
+        "StateReplicate" if matched >= commit => "has just caught up".to_owned(),
         "StateReplicate" => format!("{behind} and is catching up"),
         _ if matched > 0 => format!("{behind} and is not replicating; {check}"),
         _ if learner.client_ur_ls.is_empty() => format!("has never connected; {check}"),

@@ -189,9 +189,8 @@ fn describe_loss(assessment: &Assessment) -> String {
     // Mention the entries that are kept although they may be uncommitted.
     let commit = best.hard_state.commit;
     if present < voters && best.entries.iter().any(|entry| entry.index > commit) {
-        let unknown = index - commit;
         text += &format!(
-            " The last {unknown} entries of the most up-to-date directory may not have been \
+            " Entries after index {commit} in the most up-to-date directory may not have been \
              committed. They would be kept, because the commit index in a WAL can lag."
         );
     }
@@ -351,8 +350,8 @@ mod tests {
         assert!(text.starts_with("1 of 3 voters are present (no quorum, 2 missing): "));
         assert!(
             text.contains(
-                "after term 1, index 3 would be lost. The last 2 entries of the most up-to-date \
-                 directory may not"
+                "after term 1, index 3 would be lost. Entries after index 1 in the most \
+                 up-to-date directory may not"
             ),
             "{text}"
         );
