@@ -214,7 +214,8 @@ impl Raft {
             ..Message::default()
         });
 
-        if granted && !is_pre_vote {
+        // A candidate that repeats its request must not keep postponing this node's own election.
+        if granted && !is_pre_vote && !is_repeated {
             self.election_elapsed = 0;
             self.vote = m.from;
         }

@@ -8,6 +8,9 @@
 //! on an order, and each grants its pre-vote only to the best candidate that it has seen, which may
 //! be itself. That candidate may be unable to win, so the rule ends after half an election timeout.
 //! The election timer runs meanwhile, and starts the usual election at the usual time.
+//!
+//! Links that have just failed may fail again, so a candidate repeats its requests at each tick, in
+//! both the pre-vote and the vote. A leader that a failed candidate deposes campaigns likewise.
 
 use crate::config::Role;
 use crate::election::Campaign;
@@ -72,14 +75,13 @@ impl Raft {
         self.start_failover(peer);
     }
 
-    /// Starts an early election. Until it ends, clients are told that `lost_leader` leads.
+    /// Starts an early election. Until the term changes, clients are told that `lost_leader` leads.
     pub fn start_failover(&mut self, lost_leader: MemberId) {
         self.failover = Some(Failover::new(lost_leader, self.config.election_tick));
         self.campaign_early();
     }
 
-    /// Repeats the requests of an early election, unless its time is up. The links have just
-    /// failed, so they may have lost those too.
+    /// Repeats the requests of an early election, unless its time is up.
     pub fn tick_failover(&mut self) {
         let Some(failover) = &mut self.failover else { return };
 
@@ -142,6 +144,8 @@ impl Raft {
     /// asks a worse one for its pre-vote.
     pub fn rank_pre_candidate(&mut self, request: &Message) -> bool {
         let Some(failover) = &mut self.failover else { return true };
+
+        // The order only selects who raises the term. A candidate that has done so stays.
         let has_won_pre_vote = self.role == Role::Candidate;
         let mut is_ordered =
             failover.ticks_left > 0 && request.term > self.term && !has_won_pre_vote;

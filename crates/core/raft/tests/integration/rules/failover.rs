@@ -100,6 +100,21 @@ fn early_candidate_asks_the_silent_voters_again() {
 }
 
 #[test]
+fn repeated_vote_requests_do_not_postpone_the_voters_own_election() {
+    let mut raw = disconnected();
+    let request =
+        Message { index: LogIndex(2), log_term: Term(1), ..from(4, MessageType::MsgVote, 2) };
+    step(&mut raw, request.clone());
+    raw.set_election_timeout(ELECTION_TICK);
+
+    for _ in 0..ELECTION_TICK {
+        step(&mut raw, request.clone());
+        raw.tick();
+    }
+    assert_eq!(raw.basic_status().role, Role::PreCandidate);
+}
+
+#[test]
 fn leader_that_a_failed_candidate_deposes_campaigns_at_once() {
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().build_leader();
     let higher_term = term(&raw) + 1;
