@@ -105,7 +105,7 @@ pub struct KeptFiles {
 /// Returns the files that earlier repairs have kept, oldest first.
 ///
 /// # Errors
-/// The disk failed.
+/// The disk failed, or a newer release has made one of the repairs.
 pub fn kept_files(disk: &SharedDisk, layout: &Layout) -> Result<Vec<KeptFiles>, Fatal> {
     let parent = layout.damaged();
     let failed = |e: io::Error| Fatal::reading(&parent, &e);
@@ -114,7 +114,15 @@ pub fn kept_files(disk: &SharedDisk, layout: &Layout) -> Result<Vec<KeptFiles>, 
     for name in list(disk, &parent).map_err(failed)? {
         let Ok(number) = name.parse() else { continue };
         let kept = layout.kept(number);
-        let plan = read_plan(disk, &kept.data.join(FINISHED_PLAN)).ok().and_then(Result::ok);
+
+        // A newer plan may hold a vote floor, which must not be overlooked after a rollback.
+        let path = kept.data.join(FINISHED_PLAN);
+        let plan = match read_plan(disk, &path) {
+            Ok(Ok(plan)) => Some(plan),
+            Ok(Err(FormatError::Newer(version))) => return Err(format::newer_file(&path, version)),
+            Ok(Err(FormatError::Damaged)) | Err(_) => None,
+        };
+
         all.push(KeptFiles {
             number,
             has_backend: disk.exists(&kept.db).map_err(failed)?,

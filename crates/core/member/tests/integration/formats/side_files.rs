@@ -141,3 +141,12 @@ fn plan_of_a_newer_release_is_not_taken_for_damage() {
     assert!(error.contains("run the release that wrote it"), "{error}");
     assert_eq!(disk.read_whole(&layout().db).unwrap(), b"old");
 }
+
+#[test]
+fn finished_plan_of_a_newer_release_is_not_overlooked() {
+    let disk = disk_with("/data/member/damaged/1/plan.json", br#"{"version":2}"#);
+
+    let error = repair::kept_files(&disk.shared(), &layout()).unwrap_err().to_string();
+
+    assert!(error.contains("run the release that wrote it"), "{error}");
+}
