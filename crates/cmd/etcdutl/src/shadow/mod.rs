@@ -269,18 +269,26 @@ impl Shadow<'_> {
             self.report.is_member_unreachable = true;
             return Ok(());
         };
+        let commit = observer::commit_index(&status);
         let received = Instant::now();
 
-        while let State::Following(_, follower) = state
-            && follower.last_index() < LogIndex(status.raft_index)
+        if let State::Following(run, _) = state
+            && let Err(gap) = run.check_commit(commit)
         {
-            let is_behind = self.step(state)?;
-            self.publish(state);
+            self.report_gap(run.store.consistent_index(), &gap);
+            return Ok(());
+        }
 
+        while let State::Following(run, follower) = state
+            && follower.last_index() < commit
+        {
             if received.elapsed() > WAL_DELAY_MAX {
-                self.report.is_wal_stale = !is_behind;
+                self.report.is_wal_stale = !run.latest().is_behind;
                 break;
             }
+
+            let is_behind = self.step(state)?;
+            self.publish(state);
             if !is_behind {
                 std::thread::sleep(POLL_INTERVAL);
             }
@@ -336,6 +344,7 @@ impl Shadow<'_> {
         }
 
         self.report.gaps.push((applied, gap.to_string()));
+        self.report.is_wal_stale = false;
 
         // A restore starts the log again, so the indexes of older files mean nothing.
         if matches!(gap, Gap::OtherHistory) {

@@ -135,6 +135,11 @@ pub async fn status(client: &Client, member: Identity) -> Result<pb::StatusRespo
     Ok(status)
 }
 
+/// Returns the member's commit index. Go etcd reads the two fields at different times.
+pub fn commit_index(status: &pb::StatusResponse) -> LogIndex {
+    LogIndex(status.raft_index.max(status.raft_applied_index))
+}
+
 /// Returns a request that reads `[key, range_end)` at `revision` without involving raft.
 pub fn range_at(key: Bytes, range_end: Bytes, revision: Revision) -> pb::RangeRequest {
     pb::RangeRequest {
@@ -178,7 +183,7 @@ impl Observer {
             let status = status(&self.client, self.member).await;
             self.send(match &status {
                 Ok(status) => Observation::Status(MemberStatus {
-                    commit: LogIndex(status.raft_index.max(status.raft_applied_index)),
+                    commit: commit_index(status),
                     revision: Revision(status.header.map_or(0, |header| header.revision)),
                     version: Version::parse(&status.version),
                     received: Instant::now(),

@@ -234,15 +234,17 @@ impl Run {
         Ok(())
     }
 
-    /// Notes the member's status.
+    /// Checks a commit index that the member has reported after its latest status.
     ///
     /// # Errors
-    /// Fails if the commit index has decreased. The member has then been restored or rolled back,
-    /// which its former WAL does not show if the member now has another directory.
+    /// Fails if the index has decreased. The member has then been restored or rolled back, which
+    /// its former WAL does not show if the member now has another directory.
+    pub fn check_commit(&self, commit: LogIndex) -> Result<(), Gap> {
+        if commit < self.member_commit { Err(Gap::OtherHistory) } else { Ok(()) }
+    }
+
     pub fn on_status(&mut self, status: MemberStatus) -> Result<(), Gap> {
-        if status.commit < self.member_commit {
-            return Err(Gap::OtherHistory);
-        }
+        self.check_commit(status.commit)?;
 
         self.member_commit = status.commit;
         self.awaited.get_or_insert(status);
