@@ -260,8 +260,8 @@ fn describe_loss(chosen: &Assessment) -> String {
     text += "\nThe revision rises by one billion, so that all watchers must start over.";
     if !missing.is_empty() {
         text += &format!(
-            "\nIf you can start {} with their data, do that instead. Afterward they must never run \
-             with it, because they could continue the old cluster.",
+            "\nIf you can start {} with their data, do that instead. Once you have recovered, \
+             never start them with that data, because they could continue the old cluster.",
             missing.join(", ")
         );
     }

@@ -115,13 +115,15 @@ fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding>
 
     let lacks_leader = source.metric("etcd_server_has_leader") == Some(0.0);
     if lacks_leader && diagnostics.leader().is_none() {
-        let remedy = "restore the quorum first, because only a leader uploads";
+        let remedy = "restore the quorum first, because only a leader uploads and checks the backup; \
+                      etcdctl backup list shows what can be restored";
         return Some(cluster_finding(Note, "backup", effect, remedy));
     }
 
     let Some(error) = error else {
-        let remedy = "check that the store at --backup-url responds to the leader, and look for \
-                      \"backup failed\" in its log; a large snapshot may also still be uploading";
+        let remedy = "a restored, recovered or rebooted cluster waits a minute before it uploads, and \
+                      a large snapshot takes longer; otherwise, check that the store at \
+                      --backup-url responds to the leader";
         return Some(cluster_finding(severity, "backup", effect, remedy));
     };
 
