@@ -196,6 +196,10 @@ impl Report {
             format_bytes(self.peak_disk_bytes),
         );
 
+        if self.snapshots == 0 {
+            text += "Leases, users and roles were not compared, because no later snapshot file \
+                     appeared in --snapshot.\n";
+        }
         for (index, cause) in &self.gaps {
             let _ = writeln!(text, "Gap after entry {index}: {cause}");
         }
