@@ -28,6 +28,8 @@ const FLAGS: [&str; 2] = ["--heartbeat-interval=100", "--election-timeout=4000"]
 /// Size of each member's disk: several times the WAL and backend space that these tests need.
 const DISK_BYTES: u64 = 900 << 20;
 const VALUE_BYTES: usize = 512 << 10;
+/// Number of large puts that fills the first WAL segment, after which all have their full size.
+const PUTS_TO_GROW_WAL: usize = 130;
 /// Number of large puts that exceeds two 64 MiB segments, which is more than the preallocated WAL
 /// space.
 const PUTS_TO_EXHAUST_WAL: usize = 300;
@@ -163,8 +165,15 @@ impl Fixture {
 async fn member_survives_full_disk_until_wal_is_exhausted() {
     oxetcd_e2e::long_test!();
     let Some(mut fixture) = Fixture::new(&oxetcd_binary()) else { return };
-    // Write only a little, so that no backend flush is in progress when the disk fills up.
-    fixture.load(0, 2).await;
+
+    // A new member's WAL is too small for the load below. The defrag waits for the backend flushes,
+    // so that none is in progress when the disk fills up.
+    fixture.load(0, PUTS_TO_GROW_WAL).await;
+    for n in 0..3 {
+        let client = Wire::lazy(&fixture.cluster.url(n), RPC_TIMEOUT);
+        client.unary::<_, ()>("/etcdserverpb.Maintenance/Defragment", &()).await.unwrap();
+    }
+
     let leader = fixture.cluster.leader().await;
     let follower = (leader + 1) % 3;
 
