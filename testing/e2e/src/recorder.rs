@@ -430,10 +430,13 @@ fn content(kv: &KeyValue) -> Content {
 }
 
 /// Reads the workload's writes from a member's watch history, as `(revision, key, value)`.
+///
+/// The member must have applied them. The read is local, so that an election cannot fail it.
 pub async fn events(url: &str) -> Vec<(i64, String, u64)> {
     let wire = Wire::connect(url).await;
+    let range = pb::RangeRequest { serializable: true, ..request::all_keys() };
     let everything: pb::RangeResponse =
-        wire.unary(request::RANGE, &request::all_keys()).await.expect("Range failed");
+        wire.unary(request::RANGE, &range).await.expect("Range failed");
     let newest = everything
         .kvs
         .iter()
