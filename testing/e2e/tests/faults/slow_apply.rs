@@ -14,8 +14,11 @@ fn txn(ops: impl IntoIterator<Item = pb::RequestOp>) -> pb::TxnRequest {
     request::txn(Vec::new(), ops.into_iter().collect(), Vec::new())
 }
 
-/// Sends `count` copies of `slow` to the leader at once, and checks that the term has not changed
-/// when all are applied.
+/// What a leader logs when one entry has kept it from applying others for two request timeouts.
+const TRANSFER: &str = "has stalled apply; transferring leadership";
+
+/// Sends `count` copies of `slow` to the leader at once, and checks that it has not lost its
+/// leadership when all are applied, unless it has given it away.
 async fn assert_term_survives(cluster: &TestCluster, slow: pb::TxnRequest, count: i64) {
     let leader = cluster.leader().await;
     let revision = cluster.put_with_retry(leader, "before").await;
@@ -37,7 +40,12 @@ async fn assert_term_survives(cluster: &TestCluster, slow: pb::TxnRequest, count
     let log = cluster.server(leader).log();
     let longest_line = log.lines().map(str::len).max().unwrap_or(0);
     assert!(longest_line < 200_000, "a log line of {longest_line} bytes blocks other threads");
-    assert_eq!(cluster.term().await, term, "{log}");
+
+    // Only the leader runs a transaction's ranges. If a busy machine needs over 14 s for them, the
+    // leader transfers its leadership to a follower, which has long finished.
+    let transfers = u64::from(log.contains(TRANSFER));
+    let final_term = cluster.term().await;
+    assert!(final_term <= term + transfers, "term {term} became {final_term}:\n{log}");
 }
 
 #[tokio::test]

@@ -197,11 +197,6 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns for how long entries have waited for the WAL, in milliseconds.
-    pub fn wal_wait_ms(&self) -> u64 {
-        self.wal.waited_ms
-    }
-
     /// Returns whether the other voters acknowledge fast enough to elect a leader without this one.
     pub fn has_fast_quorum(&self, cx: Context) -> bool {
         let voters = &cx.applied.conf_state().voters;
@@ -209,11 +204,20 @@ impl Health {
         followers.filter(|follower| cx.now_ms >= follower.slow_until_ms).count() > voters.len() / 2
     }
 
-    /// Returns whether this member's storage makes it unfit to lead, beyond a stalled WAL.
-    pub fn is_backend_stuck(&self, cx: Context) -> bool {
-        // A slow entry is about as slow on the other members.
-        self.own == Some(Stall::Backend)
-            || self.apply.waited_ms >= 2 * request_timeout_ms(cx.config)
+    /// Returns why this member's storage makes it unfit to lead, if it does.
+    pub fn reason_not_to_lead(&self, cx: Context) -> Option<&'static str> {
+        // A slow entry is usually about as slow on the other members, so apply gets more time.
+        let apply_limit_ms = 2 * request_timeout_ms(cx.config);
+
+        if self.wal.waited_ms >= cx.config.election_timeout_ms() {
+            Some("no WAL write has completed for an election timeout")
+        } else if self.own == Some(Stall::Backend) {
+            Some("the backend is stalled")
+        } else if self.apply.waited_ms >= apply_limit_ms {
+            Some("a slow request or the disk has stalled apply")
+        } else {
+            None
+        }
     }
 
     /// Returns whether a heartbeat has shown that the leader of this term is not Go etcd.

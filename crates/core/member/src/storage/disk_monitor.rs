@@ -42,13 +42,7 @@ impl<T> Member<T> {
         self.release_wal_if_low();
 
         let timeout_ms = self.config.election_timeout_ms();
-        let stall = if self.health.wal_wait_ms() >= timeout_ms {
-            Some("no WAL write has completed for an election timeout")
-        } else if self.health.is_backend_stuck(context!(self)) {
-            Some("the backend is stalled")
-        } else {
-            None
-        };
+        let stall = self.health.reason_not_to_lead(context!(self));
         if is_full || stall.is_some() {
             self.disk_monitor.unhealthy_until_ms = self.now_ms + RECOVERY_MS;
         }

@@ -390,6 +390,19 @@ fn hung_leader_does_not_transfer_to_a_follower_that_cannot_apply() {
 }
 
 #[test]
+fn leader_that_cannot_apply_transfers_only_to_a_member_that_can() {
+    let mut cluster = start();
+    cluster.slow_apply.extend(ALL);
+    cluster.submit(1, put("k"));
+    let term = cluster.node(1).member.raft().basic_status().hard_state.term;
+    cluster.advance(3 * REQUEST_TIMEOUT_MS);
+    assert_eq!(cluster.node(1).member.raft().basic_status().hard_state.term, term);
+
+    cluster.slow_apply.remove(&3);
+    advance_until(&mut cluster, |cluster| leads(cluster, 3));
+}
+
+#[test]
 fn one_lost_proposal_is_no_stall() {
     let mut cluster = start();
     drop_large(&mut cluster, &[(2, 1)]);
