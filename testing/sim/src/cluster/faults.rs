@@ -560,6 +560,9 @@ impl World {
             return self.on_state_error(id, e);
         }
 
+        // A sole voter applies entries while it starts, and may publish no later state.
+        self.track_members(&applied)?;
+
         self.open_streams(id);
         Ok(())
     }

@@ -909,19 +909,27 @@ impl World {
             return self.on_state_error(id, e);
         }
 
-        // Track the member list of the most advanced member.
-        let index = applied.index();
-        let (members_index, _) = self.members;
-        if index > LogIndex(members_index) {
-            let members = applied.members();
-            self.check_automatic_changes(index.0, &members)?;
-            self.check_replica_promotions(&members)?;
-            self.members = (index.0, members);
-        }
+        self.track_members(applied)?;
 
+        let index = applied.index();
         let revision = applied.revision();
         self.trace.mix(&[now_us, id, index.0, revision.0 as u64]);
         self.log_event(|| format!("{id:x}: is at entry {index}, revision {revision}"));
+        Ok(())
+    }
+
+    /// Checks and keeps the member list of `applied`, if no member has had a later state.
+    pub(super) fn track_members(&mut self, applied: &Applied) -> Result<(), String> {
+        let index = applied.index();
+        let (members_index, _) = self.members;
+        if index <= LogIndex(members_index) {
+            return Ok(());
+        }
+
+        let members = applied.members();
+        self.check_automatic_changes(index.0, &members)?;
+        self.check_replica_promotions(&members)?;
+        self.members = (index.0, members);
         Ok(())
     }
 
