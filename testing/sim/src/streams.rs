@@ -686,8 +686,10 @@ impl Streams {
             }
         }
 
-        let all_notified = self.idle_watchers_notified(model, now_ms)?;
+        // A watcher that is catching up gets no periodic notification, so its deadline must not run.
         let is_hub_idle = self.inbox.is_empty() && self.job.is_none() && !self.feed.has_gap();
+        let all_notified = is_hub_idle && self.idle_watchers_notified(model, now_ms)?;
+
         let is_client_idle = |client: &Client| {
             let awaits_progress = client.progress == Some(false) && client.expects_progress(model);
             client.requests.is_empty()
@@ -696,7 +698,7 @@ impl Streams {
                 && !awaits_progress
         };
 
-        Ok(all_notified && is_hub_idle && self.clients.iter().all(is_client_idle))
+        Ok(all_notified && self.clients.iter().all(is_client_idle))
     }
 
     /// Sends a progress request unless the client already got a response. It may need repeating,
