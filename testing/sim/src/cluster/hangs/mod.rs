@@ -259,8 +259,19 @@ impl Driver {
         self.world.run_until(until_us)?;
 
         for id in self.ids.clone() {
+            self.record_applied_write(id)?;
             self.record_state(id);
         }
+        Ok(())
+    }
+
+    fn record_applied_write(&mut self, id: u64) -> Result<(), String> {
+        let now_us = self.now_us();
+        let index = self.world.visible(id)?.index();
+        let model = self.world.history.model(index.0);
+        let value = model.and_then(|model| model.value(&short_id(id).into()));
+
+        self.world.writers.entry(id).or_default().on_applied(value, now_us);
         Ok(())
     }
 

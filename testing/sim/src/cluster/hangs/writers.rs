@@ -3,6 +3,7 @@
 use super::{SECOND_US, seconds, short_id};
 use crate::cluster::clients::{CallKind, PendingCall};
 use crate::verify::Outcome;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// Time without a successful write after which a member must not be ready.
@@ -29,6 +30,8 @@ pub struct Writer {
     /// Time at which a probe succeeded despite a long outage. That is right only if the outage has
     /// just ended, which the next write shows.
     claimed_us: Option<u64>,
+    /// The value of the writer's key in its member's state.
+    applied_value: Option<Bytes>,
 }
 
 impl Writer {
@@ -45,6 +48,18 @@ impl Writer {
     pub fn on_write(&mut self, now_us: u64) {
         self.pending += 1;
         self.waiting_since_us.get_or_insert(now_us);
+    }
+
+    /// Records the value that the writer's key has in its member's state.
+    ///
+    /// A write that is applied after its client has timed out ends an outage too, because the
+    /// member cannot tell it from overload, under which it must stay ready.
+    pub fn on_applied(&mut self, value: Option<Bytes>, now_us: u64) {
+        if value != self.applied_value {
+            self.applied_value = value;
+            self.waiting_since_us = self.waiting_since_us.and(Some(now_us));
+            self.claimed_us = None;
+        }
     }
 
     /// Records the success of a probe that began at `sent_us`.
