@@ -226,8 +226,19 @@ impl World {
         self.call_as(node, principal, CallKind::Read { linearizable }, Request::Range(range))
     }
 
+    /// Returns a lease whose revocation some member has applied, but the leader of `node` has not.
+    /// That lasts only a moment, in which a random request would seldom name the lease.
+    fn half_revoked_lease(&self, node: u64) -> Option<i64> {
+        let leader = self.nodes.get(&self.nodes[&node].leader())?;
+        let leader_index = leader.process.as_ref()?.visible.index();
+        let leases = self.history.model(leader_index.0)?.lease_ids();
+
+        leases.into_iter().find(|id| self.history.newest().lease(*id).is_none())
+    }
+
     fn send_lease_request(&mut self, node: u64) -> Result<(), String> {
-        let id = self.generate(node, |generator| generator.lease_or_unknown());
+        let random_id = self.generate(node, |generator| generator.lease_or_unknown());
+        let id = self.half_revoked_lease(node).unwrap_or(random_id);
         let principal = self.random_principal(node);
 
         if self.rng.one_in(3) {
