@@ -229,7 +229,10 @@ impl<T: Responder> Member<T> {
     /// election timeout is a pause. The member then gets that long to read the waiting keepalives.
     fn advance_clock(&mut self, now_ms: u64) {
         let election_ms = self.config.election_timeout_ms();
-        if now_ms.saturating_sub(self.now_ms) > election_ms {
+        let was_paused = now_ms.saturating_sub(self.now_ms) > election_ms;
+
+        // The extension would hide this mutant from all but one seed in hundreds.
+        if was_paused && !failpoint::mutant!("revokeGuardForgotten") {
             self.leases.lessor.extend_after_pause(self.now_ms, now_ms + election_ms);
         }
 
