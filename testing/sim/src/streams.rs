@@ -686,7 +686,7 @@ impl Streams {
             }
         }
 
-        // A watcher that is catching up gets no periodic notification, so its deadline must not run.
+        // A watcher that is catching up gets no periodic notification, so it has no deadline.
         let is_hub_idle = self.inbox.is_empty() && self.job.is_none() && !self.feed.has_gap();
         let all_notified = is_hub_idle && self.idle_watchers_notified(model, now_ms)?;
 

@@ -232,7 +232,8 @@ impl<T: Responder> Member<T> {
         let was_paused = now_ms.saturating_sub(self.now_ms) > election_ms;
 
         // The extension would hide this mutant from all but one seed in hundreds.
-        if was_paused && !failpoint::mutant!("revokeGuardForgotten") {
+        let skips_extension = failpoint::mutant!("revokeGuardForgotten");
+        if was_paused && !skips_extension {
             self.leases.lessor.extend_after_pause(self.now_ms, now_ms + election_ms);
         }
 
