@@ -10,6 +10,7 @@ from lab.shell import wait_until
 
 MACHINE = Machine(1)
 CTR = "ctr -n k8s.io"
+RUNC = "runc --root /run/containerd/runc/k8s.io"
 CLIENT_URL = f"http://{MACHINE.address}:2379"
 PEER_URL = f"http://{MACHINE.address}:2380"
 MEMBER = f"--name node1 --initial-advertise-peer-urls {PEER_URL} --initial-cluster node1={PEER_URL}"
@@ -45,7 +46,9 @@ def stop(container):
 
 
 def etcdctl(line):
-    return MACHINE.run(f"{CTR} tasks exec --exec-id client etcd {ETCDCTL} {line}").stdout
+    """Runs etcdctl in the server's container, and returns its output."""
+    # `ctr tasks exec` of containerd 1.7 sometimes loses the output of a short command, even of `echo`.
+    return MACHINE.run(f"{RUNC} exec etcd {ETCDCTL} {line}").stdout
 
 
 @exclusive
