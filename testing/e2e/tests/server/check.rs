@@ -79,6 +79,7 @@ fn check_reports_independent_findings_together_and_creates_nothing() {
         "(setting: --experimental-compaction-batch-limit)\n  fix: ",
         "(suite: TLS_RSA_WITH_RC4_128_SHA)\n  fix: ",
         "has no WAL, so a new member would start\n  fix: ",
+        "\nNo existing data was checked.",
     ];
     assert_finds(&check(&launch, &warnings), 3, &expected);
 

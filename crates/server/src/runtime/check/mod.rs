@@ -101,6 +101,7 @@ fn check_data(
         let text = format!("{} has no WAL, so a new member would start", layout.wal.display());
         let fix = "to replace a member, pass its --data-dir and --wal-dir, and run as its user";
         report.add(Severity::Warning, text, fix);
+        report.is_new_member = true;
     }
 
     let connector = credentials.as_ref().map(|credentials| &credentials.connector);

@@ -68,6 +68,8 @@ struct Finding {
 #[derive(Debug, Default)]
 pub struct Report {
     findings: Vec<Finding>,
+    /// Whether the data directory has no WAL, which usually means that its path is wrong.
+    pub(super) is_new_member: bool,
 }
 
 impl Report {
@@ -153,6 +155,9 @@ impl fmt::Display for Report {
 
         match self.worst() {
             Severity::Note => writeln!(f, "The check has passed."),
+            Severity::Warning if self.is_new_member => {
+                writeln!(f, "No existing data was checked. A new, empty member would start.")
+            }
             Severity::Warning => writeln!(f, "The check has passed with warnings."),
             Severity::Inconclusive => writeln!(f, "The check could not be completed."),
             Severity::Error => {
