@@ -53,6 +53,8 @@ pub struct Attempt {
     pub target: String,
     /// Remote and local address, if a connection was established.
     pub peer: Option<(String, String)>,
+    /// Whether that connection uses TLS.
+    pub is_tls: bool,
     /// Path of the gRPC method ([`Method::path`]).
     pub method: &'static str,
     /// Number of earlier attempts of the same call.
@@ -642,6 +644,7 @@ impl Client {
             observer(&Attempt {
                 target: self.pool.target(),
                 peer: conn.map(|conn| (conn.peer.clone(), conn.local.clone())),
+                is_tls: conn.is_some_and(|conn| conn.is_tls),
                 method: call.method.path,
                 attempt,
                 error: failure.map(|status| rpc_text(status.code(), status.message())),

@@ -140,6 +140,7 @@ pub struct Connection {
     pub channel: Channel,
     pub peer: String,
     pub local: String,
+    pub is_tls: bool,
     pub opened_at: Instant,
     /// Time that it took to connect, which is a few round trips.
     pub dial_time: Duration,
@@ -245,6 +246,7 @@ pub async fn dial(
         channel,
         peer,
         local,
+        is_tls: tls_client.is_some(),
         opened_at: Instant::now(),
         is_lost: AtomicBool::new(false),
         dial_time: started.elapsed(),

@@ -91,7 +91,8 @@ fn log_attempt_start(logger: &str, attempt: &client::Attempt) {
 fn log_attempt_failure(logger: &str, attempt: &client::Attempt, error: &str) {
     let peer = match &attempt.peer {
         Some((peer, local)) => {
-            format!("Peer{{Addr: '{peer}', LocalAddr: '{local}', AuthInfo: 'insecure'}}")
+            let security = if attempt.is_tls { "tls" } else { "insecure" };
+            format!("Peer{{Addr: '{peer}', LocalAddr: '{local}', AuthInfo: '{security}'}}")
         }
         None => "Peer{Addr: <nil>, LocalAddr: <nil>, AuthInfo: <nil>}".to_owned(),
     };

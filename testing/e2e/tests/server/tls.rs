@@ -241,6 +241,14 @@ fn tls_and_plain_text_share_a_port_and_a_socket_file() {
             ctl_ok(etcdctl, dir, &encrypted, &pki.client_flags(&pki.client), "get a"),
             "a\nb\n"
         );
+
+        // The log line of a failed request says whether it was encrypted.
+        let refused = ctl(etcdctl, dir, &plain, &[], "get a --rev=100");
+        assert!(refused.err.contains("AuthInfo: 'insecure'"), "{refused:?}");
+
+        let flags = pki.client_flags(&pki.client);
+        let refused = ctl(etcdctl, dir, &encrypted, &flags, "get a --rev=100");
+        assert!(refused.err.contains("AuthInfo: 'tls'"), "{refused:?}");
     }
     for warning in [
         "scheme is http or unix while key and cert files are present; ignoring key and cert files",
