@@ -249,8 +249,8 @@ fn describe_loss(chosen: &Assessment) -> String {
 
     let mut text = format!(
         "{source} is the most complete survivor. It becomes the only member of a new cluster, and \
-         keeps its old files.\nIt has applied revision {}. Later writes that never reached it are \
-         LOST, even if they were acknowledged.",
+         keeps its old files in member/damaged.\nIt has applied revision {}. Later writes that \
+         never reached it are LOST, even if they were acknowledged.",
         header.revision
     );
 

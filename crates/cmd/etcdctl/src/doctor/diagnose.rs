@@ -257,7 +257,8 @@ fn check_actions(member: &Member, findings: &mut Vec<Finding>) {
 
     if !taken.is_empty() {
         let problem = format!("automatic actions since the member started: {}", taken.join(", "));
-        let remedy = "etcdctl top shows when, and the member's log shows why; a reclaim is routine";
+        let remedy = "etcdctl top shows when, and the member's log shows why; reclaims and \
+                      promotions are routine";
         findings.push(member.finding(Note, "automatic", problem, remedy));
     }
 }

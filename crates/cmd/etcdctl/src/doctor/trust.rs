@@ -108,7 +108,8 @@ fn unchecked_members(diagnostics: &Diagnostics) -> Option<Finding> {
     }
 
     let problem = format!("new peer connections from {unchecked} were not tested");
-    let remedy = "run the check again, as root if auth is enabled; Go etcd cannot run this test";
+    let remedy = "none for Go etcd, which lacks this test; for oxetcd, run the check again, as \
+                  root if auth is enabled";
     Some(cluster_finding(Note, "peer-trust", problem, remedy))
 }
 
