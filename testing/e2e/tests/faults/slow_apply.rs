@@ -19,7 +19,7 @@ const TRANSFER: &str = "has stalled apply; transferring leadership";
 
 /// Sends `count` copies of `slow` to the leader at once, and checks that it has not lost its
 /// leadership when all are applied, unless it has given it away.
-async fn assert_term_survives(cluster: &TestCluster, slow: pb::TxnRequest, count: i64) {
+async fn assert_leader_is_not_deposed(cluster: &TestCluster, slow: pb::TxnRequest, count: i64) {
     let leader = cluster.leader().await;
     let revision = cluster.put_with_retry(leader, "before").await;
     let term = cluster.term().await;
@@ -66,7 +66,7 @@ async fn txn_with_many_sorted_ranges_keeps_the_term() {
         ..request::all_keys()
     };
     let ops = std::iter::repeat_n(sorted.op(), 60).chain([request::put("k", "v").op()]);
-    assert_term_survives(&cluster, txn(ops), 1).await;
+    assert_leader_is_not_deposed(&cluster, txn(ops), 1).await;
 }
 
 #[tokio::test]
@@ -77,5 +77,5 @@ async fn burst_of_nested_txns_keeps_the_term() {
     // 160,000 ranges each, within the default request limits. Six such requests fit in the memory
     // budget.
     let nested = (0..4).fold(request::get("x").op(), |op, _| txn(vec![op; 20]).op());
-    assert_term_survives(&cluster, txn([request::put("k", "v").op(), nested]), 6).await;
+    assert_leader_is_not_deposed(&cluster, txn([request::put("k", "v").op(), nested]), 6).await;
 }

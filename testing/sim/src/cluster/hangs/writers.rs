@@ -57,8 +57,11 @@ impl Writer {
     pub fn on_applied(&mut self, value: Option<Bytes>, now_us: u64) {
         if value != self.applied_value {
             self.applied_value = value;
-            self.waiting_since_us = self.waiting_since_us.and(Some(now_us));
             self.claimed_us = None;
+
+            if let Some(since_us) = &mut self.waiting_since_us {
+                *since_us = now_us;
+            }
         }
     }
 
