@@ -52,7 +52,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("unappliedTokenRejected", "a lagging member rejects a token instead of waiting for it"),
     ("readAtOnce", "a linearizable read skips ReadIndex"),
     ("readsReleasedEarly", "a confirmed read does not wait until its index is applied"),
-    ("revokeGuardForgotten", "a deposed leader revokes leases"),
+    ("revokeGuardForgotten", "a deposed leader revokes leases, with no grace after a pause"),
     ("renewalUnconfirmed", "a deposed leader renews leases"),
     (
         "renewalOvertakesRevocation",
