@@ -156,7 +156,7 @@ impl fmt::Display for Report {
         match self.worst() {
             Severity::Note => writeln!(f, "The check has passed."),
             Severity::Warning if self.is_new_member => {
-                writeln!(f, "No existing data was checked. A new, empty member would start.")
+                writeln!(f, "No existing data was checked. A new member would start.")
             }
             Severity::Warning => writeln!(f, "The check has passed with warnings."),
             Severity::Inconclusive => writeln!(f, "The check could not be completed."),
