@@ -63,7 +63,7 @@ pub struct Core {
     pub stop_grpc_on_defrag: bool,
     /// The `ETCD_VERIFY` checks to run at shutdown.
     pub verify: Verify,
-    /// Set while other threads may [step the member](super::idle_core).
+    /// Set while other threads may step the member; see the module `idle_core`.
     pub idle: Option<Idle>,
     pub load: Load,
     /// The member's `tracing` span, which peer threads lack.

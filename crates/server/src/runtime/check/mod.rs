@@ -1,7 +1,7 @@
 //! `etcd --check-config`: a start that writes nothing, binds nothing and takes no lock.
 //!
 //! The check has no rules of its own for what a start refuses. It calls the functions that `start`
-//! calls, on a [`DryRunDisk`], and turns their errors and logged warnings into a [`Report`]. Unlike
+//! calls, on a `DryRunDisk`, and turns their errors and logged warnings into a [`Report`]. Unlike
 //! a start, it continues after an error with the steps that do not depend on the failed one.
 
 mod disk;
