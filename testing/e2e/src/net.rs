@@ -15,6 +15,7 @@
 use crate::process::{Launch, text};
 use std::future::Future;
 use std::process::Command;
+use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -26,6 +27,7 @@ static NEXT: AtomicU64 = AtomicU64::new(0);
 #[derive(Debug)]
 pub struct Net {
     namespaces: Vec<String>,
+    icmp_blocked: Once,
     /// Whether this system supports limiting link bandwidth with `tc`.
     pub supports_slow_links: bool,
 }
@@ -86,7 +88,8 @@ impl Net {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".to_owned());
         }
-        let mut net = Net { namespaces: Vec::new(), supports_slow_links: false };
+        let mut net =
+            Net { namespaces: Vec::new(), icmp_blocked: Once::new(), supports_slow_links: false };
         net.add_namespace()?;
         Ok(net)
     }
@@ -128,10 +131,11 @@ impl Net {
 
     /// Drops packets of 1,400 bytes or more from member `from` to member `to`, like a wrong MTU.
     pub fn drop_large_packets(&self, from: usize, to: usize) {
-        // Drop the router's ICMP errors, from which the sender would learn the MTU.
-        let no_icmp = "iif lo ipproto 1 blackhole";
-        let _ = self.configure_router(&format!("rule del {no_icmp}"));
-        self.configure_router(&format!("rule add {no_icmp}")).expect("failed to block ICMP");
+        // Drop the router's ICMP errors. A single one would tell the sender the MTU for good.
+        self.icmp_blocked.call_once(|| {
+            let rule = "rule add iif lo ipproto 1 blackhole";
+            self.configure_router(rule).expect("failed to block ICMP");
+        });
 
         let table = format!("table {SMALL_MTU_TABLE}");
         let route = format!("route replace {} dev m{to} mtu lock 1399 {table}", address(to));
