@@ -52,17 +52,27 @@ impl Snapshotter {
         let path = self.dir.join(&name);
         let temporary = self.dir.join(format!("tmp.{name}"));
 
-        let options = OpenOptions::create().mode(FILE_MODE);
-        let file = self.disk.open(&temporary, options).map_err(io_at(&temporary, "create"))?;
-        file.set_len(0).map_err(io_at(&temporary, "truncate"))?;
-        file.write_at(&bytes, 0).map_err(io_at(&temporary, "write to"))?;
-        if !failpoint::mutant!("snapSyncSkipped") {
-            file.sync_all().map_err(io_at(&temporary, "sync"))?;
+        // A member with a full disk keeps trying, each time under a new name.
+        if let Err(error) = self.write(&temporary, &bytes) {
+            let _ = self.disk.remove_file(&temporary);
+            return Err(error);
         }
 
         self.disk.rename(&temporary, &path).map_err(io_at(&path, "rename to"))?;
         if !failpoint::mutant!("snapNameSyncSkipped") {
             self.sync_dir()?;
+        }
+        Ok(())
+    }
+
+    fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), WalError> {
+        let options = OpenOptions::create().mode(FILE_MODE);
+        let file = self.disk.open(path, options).map_err(io_at(path, "create"))?;
+        file.set_len(0).map_err(io_at(path, "truncate"))?;
+        file.write_at(bytes, 0).map_err(io_at(path, "write to"))?;
+
+        if !failpoint::mutant!("snapSyncSkipped") {
+            file.sync_all().map_err(io_at(path, "sync"))?;
         }
         Ok(())
     }

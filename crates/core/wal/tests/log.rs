@@ -525,6 +525,21 @@ fn snap_files_round_trip_and_corrupted_ones_are_rejected() {
     assert_eq!(sim.list().len(), 2);
 }
 
+#[test]
+fn snap_file_that_does_not_fit_leaves_nothing_behind() {
+    let sim = SimDisk::new(SimOptions { seed: 1, capacity: 0 });
+    let dir = Path::new("/snap");
+    sim.shared().create_dir_all(dir, 0o700).unwrap();
+
+    let conf_state = at(1, 1).conf_state.unwrap();
+    let metadata = SnapshotMetadata { conf_state, index: LogIndex(5), term: Term(2) };
+    let snapshot = Snapshot { data: Bytes::from_static(b"members"), metadata };
+    let error = Snapshotter::new(sim.shared(), dir).save(&snapshot).unwrap_err();
+
+    assert!(error.to_string().contains("write to"), "{error}");
+    assert_eq!(sim.list(), Vec::<PathBuf>::new());
+}
+
 /// Appends and syncs entries one at a time, each with a `HardState` that commits the previous one,
 /// as a single-voter cluster does.
 fn append_one_by_one(wal: &mut Wal, entries: std::ops::RangeInclusive<u64>) {
