@@ -8,6 +8,8 @@ use std::process::Command;
 
 /// Size of each write when filling a disk, in bytes.
 const CHUNK_SIZE: usize = 64 << 10;
+/// Maximum number of attempts to shrink a tmpfs that is being written to.
+const SHRINK_ATTEMPTS: usize = 100;
 
 /// A mounted file system that is unmounted on drop.
 #[derive(Debug)]
@@ -91,17 +93,28 @@ impl SmallDisk {
         run(Command::new("mount").arg(format!("-oremount,size={bytes}")).arg(&self.path))
     }
 
+    fn shrink_to_usage(&self) {
+        let used_bytes = || {
+            let stat = rustix::fs::statvfs(&self.path).expect("failed to stat the tmpfs");
+            // A size of 0 would mean no limit.
+            (stat.f_blocks - stat.f_bfree).max(1) * stat.f_frsize
+        };
+
+        // The kernel refuses the size if the usage has grown in the meantime.
+        let is_shrunk = (0..SHRINK_ATTEMPTS).any(|_| self.resize(used_bytes()).is_ok());
+        assert!(is_shrunk, "failed to shrink {}", self.path.display());
+    }
+
     /// Uses up all free space by writing a ballast file.
     ///
-    /// A tmpfs is first shrunk, so that the space vanishes at once. A member that sees it dwindle
-    /// tries to preallocate a WAL segment. If that races with the ballast and fails, it frees up to
-    /// 64 MB after this method has returned.
+    /// A tmpfs is first shrunk to its usage, so that all space vanishes at once. A member that sees
+    /// it dwindle saves a `.snap` file and deletes old WAL segments. That would free 64 MB after
+    /// this method has returned.
     pub fn fill(&self) {
         if self.tmpfs_bytes.is_some() {
-            let stat = rustix::fs::statvfs(&self.path).expect("failed to stat the tmpfs");
-            // This fails only if the usage has just grown. The ballast then takes all the rest.
-            drop(self.resize((stat.f_blocks - stat.f_bfree) * stat.f_frsize + (4 << 20)));
+            self.shrink_to_usage();
         }
+
         let mut ballast = File::create(self.ballast()).expect("failed to create the ballast file");
         let chunk = vec![7; CHUNK_SIZE];
         loop {

@@ -101,9 +101,11 @@ impl Fixture {
     /// Asserts that a member still serves reads and deletes.
     async fn assert_serves_reads_and_deletes(&self, member: usize) {
         let client = Wire::lazy(&self.cluster.url(member), RPC_TIMEOUT);
-        let found: pb::RangeResponse =
-            client.unary(request::RANGE, &request::get("k1")).await.expect("range request failed");
+        let found = client.unary::<_, pb::RangeResponse>(request::RANGE, &request::get("k1")).await;
+        let found =
+            found.unwrap_or_else(|e| panic!("range at {member}: {e}\n{}", self.cluster.logs()));
         assert_eq!(found.count, 1);
+
         let deleted: pb::DeleteRangeResponse = client
             .unary(request::DELETE, &request::delete("nothing", ""))
             .await
