@@ -76,6 +76,15 @@ need_services() {
     export OXETCD_SERVICES
 }
 
+# need_package PROGRAM PACKAGE: installs a Debian package, unless its program is on PATH.
+need_package() {
+    if command -v "$1" >/dev/null; then return; fi
+
+    apt-get update -qq || skip "needs $1"
+    DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends "$2" >/dev/null ||
+        skip "needs $1, from the Debian package $2"
+}
+
 # want NEED...: calls a `need_*` helper, but continues if it cannot install anything. The tests then
 # report what they skipped.
 want() {
