@@ -137,7 +137,7 @@ impl Node {
             identity: self.provenance.identity,
             snapshot: LogPosition::default(),
             committed: &self.committed_entries(),
-            last: self.last().index,
+            last: self.last(),
             applied: LogIndex(self.commit as u64),
             has_foreign_writer: false,
             continues_own_log: true,
@@ -149,7 +149,7 @@ impl Node {
         if let Some(cause) = cause {
             let start = Start {
                 fit,
-                last: files.last,
+                last: files.last.index,
                 applied: files.applied,
                 is_forced: false,
                 has_autopilot: false,

@@ -181,9 +181,20 @@ impl History {
         true
     }
 
-    /// Forgets the terms that began after the end of this member's log at `last`.
-    pub fn truncate(&mut self, last: LogIndex) {
-        self.term_starts.retain(|start| start.first.index <= last);
+    /// Forgets the entries that are neither in a log that ends at `last`, nor in a backend at
+    /// `applied`.
+    ///
+    /// The index alone does not show that. An old copy of a log can end with an uncommitted entry
+    /// of term 2, at the index at which term 3 later began.
+    pub fn truncate(&mut self, last: LogPosition, applied: LogIndex) {
+        let is_kept = |term, index| index <= applied || (index <= last.index && term <= last.term);
+
+        self.term_starts.retain(|start| is_kept(start.first.term, start.first.index));
+        if let Some(start) = self.term_starts.last_mut()
+            && !is_kept(start.first.term, start.first.index + 1)
+        {
+            start.hash = 0;
+        }
     }
 
     /// Returns the hash that identifies `term` in this history, or 0 if it is unknown.

@@ -18,8 +18,8 @@ pub struct DataFiles<'a> {
     pub snapshot: LogPosition,
     /// The entries after `snapshot` that the WAL marks as committed.
     pub committed: &'a [Entry],
-    /// The index of the last entry.
-    pub last: LogIndex,
+    /// The last entry, which may be uncommitted.
+    pub last: LogPosition,
     /// The backend's consistent index.
     pub applied: LogIndex,
     /// Whether another member or program made the backend's last commit.
@@ -54,7 +54,7 @@ impl<'a> DataFiles<'a> {
             identity,
             snapshot: snapshot.position(),
             committed: &entries[..committed],
-            last: replay.last_position(snapshot).index,
+            last: replay.last_position(snapshot),
             applied,
             has_foreign_writer: false,
             continues_own_log: true,
@@ -97,14 +97,14 @@ impl<'a> DataFiles<'a> {
             relation = Relation::Same;
         }
 
-        let end = self.last.max(self.applied);
+        let end = self.last.index.max(self.applied);
         let predates_lineage = end < provenance.history.forced_at;
         if provenance.identity != self.identity || relation.is_different() || predates_lineage {
             return (self.new_provenance(), Fit::Other);
         }
 
         // A log that was rolled back will reuse the indexes after its end.
-        provenance.history.truncate(end);
+        provenance.history.truncate(self.last, self.applied);
         for since in provenance.evidence.disputed.values_mut() {
             *since = end.min(*since);
         }
@@ -168,13 +168,13 @@ mod tests {
 
     /// Returns files that end with a raft snapshot, and whose backend another program has written.
     fn files(term: u64, index: u64) -> DataFiles<'static> {
-        let index = LogIndex(index);
+        let position = LogPosition { term: Term(term), index: LogIndex(index) };
         DataFiles {
             identity: Identity::default(),
-            snapshot: LogPosition { term: Term(term), index },
+            snapshot: position,
             committed: &[],
-            last: index,
-            applied: index,
+            last: position,
+            applied: position.index,
             has_foreign_writer: true,
             continues_own_log: true,
             restored: None,
@@ -190,6 +190,25 @@ mod tests {
             DataFiles { continues_own_log: false, ..files(3, 90) }.reconcile(stored());
         assert_eq!(migrated.history, History::default());
         assert_eq!(migrated.evidence.disputed, stored().evidence.disputed);
+    }
+
+    #[test]
+    fn rollback_forgets_the_entries_that_the_log_lacks() {
+        let history_with_log_until = |term, index| {
+            let last = LogPosition { term: Term(term), index: LogIndex(index) };
+            let (provenance, fit) = DataFiles { last, ..files(2, 40) }.reconcile(stored());
+            assert_eq!(fit, Fit::Plausible);
+            provenance.history
+        };
+
+        assert_eq!(history_with_log_until(3, 51), stored().history);
+
+        // The uncommitted entries of term 2 reach the indexes that term 3 has used.
+        assert_eq!(history_with_log_until(2, 51).term_starts, []);
+
+        let without_request = history_with_log_until(3, 50);
+        assert_eq!(without_request.term_starts.len(), 1);
+        assert_eq!(without_request.term_hash(Term(3)), 0);
     }
 
     #[test]

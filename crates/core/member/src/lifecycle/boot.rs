@@ -521,7 +521,7 @@ fn open_existing(
     let (mut provenance, fit) = data.load_provenance(&boot.disk, layout)?;
     let start = Start {
         fit,
-        last: data.last,
+        last: data.last.index,
         applied: data.applied,
         is_forced: boot.force_new_cluster.is_some(),
         has_autopilot: boot.member.tuning.autopilot.is_some(),
