@@ -115,6 +115,8 @@ impl World {
         let is_restored_state =
             |entry: &&LogEntry| entry.revision == revision && entry.state == state;
         if !expected.iter().any(is_restored_state) {
+            self.trace(|| self.store.paths().join("\n"));
+
             let revisions = Vec::from_iter(expected.iter().map(|entry| entry.revision.0));
             let target = match target {
                 Target::Time(unix_ms) => names::time(unix_ms),
@@ -139,7 +141,13 @@ impl World {
             Target::Revision(revision) => {
                 self.log.iter().filter(|entry| entry.revision == revision).collect()
             }
-            Target::Time(unix_ms) => self.states_between(unix_ms, unix_ms),
+            Target::Time(unix_ms) => {
+                let mut states = self.states_between(unix_ms, unix_ms);
+                if let Some(undone) = self.undone.iter().find(|times| times.contains(&unix_ms)) {
+                    states.extend(self.states_between(undone.start, undone.start));
+                }
+                states
+            }
         }
     }
 

@@ -402,9 +402,11 @@ impl World {
         self.wait_for_health()?;
         let image = self.production().image();
         let saved = self.production().saved();
+        let image_ms = self.true_ms;
         self.put();
         self.run_for(2000)?;
         self.wait_for_health()?;
+        self.undone.push(image_ms..self.true_ms);
 
         let mut production = Cluster::open(&image, self.flags.clone(), self.true_ms);
         production.start(&mut self.rng, &saved);

@@ -47,6 +47,9 @@ pub struct World {
     pub write_every: u64,
 
     pub log: Vec<LogEntry>,
+    /// The true times whose changes a rollback has undone. Once the operator has promoted the
+    /// rolled-back cluster, a restore follows its history, in which nothing happened then.
+    pub undone: Vec<Range<u64>>,
     /// The true time until which a restore may fail although the leader reports health, because it
     /// has yet to check the objects.
     pub unchecked_until_ms: u64,
@@ -99,6 +102,7 @@ impl World {
             others: Vec::new(),
             write_every: 3,
             log: Vec::new(),
+            undone: Vec::new(),
             unchecked_until_ms: 0,
             unknowable: 0..0,
             is_captured: false,
