@@ -83,7 +83,11 @@ fn needs_operator(machine: &Machine) -> bool {
     let member = &process.member;
     let status = member.peer_status();
 
-    member.stats().foreign_peers > 0
+    // Its WAL is from one cluster, and its database from another.
+    let is_unlisted = !status.provenance.members.contains_key(&status.id());
+
+    is_unlisted
+        || member.stats().foreign_peers > 0
         || member.stats().is_disputed
         || member.wait().is_some_and(Wait::is_fence)
         || LogEnd::of(status.last, status.lineage()) == LogEnd::Empty
