@@ -13,12 +13,15 @@
 //!
 //! Markers carry a random tag, which the watermark repeats. A client therefore cannot forge a
 //! marker by storing its bytes in a value.
+//!
+//! The watermark also names the lineage of the log. It is our only file in the WAL directory, so it
+//! stays with the log when an operator copies that or puts it back.
 
 use crate::WalError;
 use crate::error::io_at;
 use crate::record::{FRAME_HEADER_BYTES, READ_CHUNK, SYNC_MARKER_BYTES, is_sync_marker};
 use crate::segment::{FILE_MODE, Segment};
-use api::{LogIndex, LogPosition, Term};
+use api::{Lineage, LogIndex, LogPosition, Term};
 use bytes::{Buf as _, BufMut as _};
 use disk::{Disk, File, OpenOptions};
 use std::io;
@@ -26,8 +29,8 @@ use std::path::{Path, PathBuf};
 
 /// Name of the watermark file. Go etcd warns about files in the WAL directory with other endings.
 const WATERMARK_FILE: &str = "synced.tmp";
-/// Size of an encoded watermark, in bytes: the tag, five `u64` and a CRC-32C, all little-endian.
-const WATERMARK_BYTES: usize = 48;
+/// Size of an encoded watermark, in bytes: the tag, six `u64` and a CRC-32C, all little-endian.
+const WATERMARK_BYTES: usize = 56;
 
 /// Synced records that are missing from the end of a WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +55,7 @@ pub(crate) struct Watermark {
     pub term: Term,
     /// The end of the raft log.
     pub last: LogPosition,
+    pub lineage: Lineage,
 }
 
 impl Watermark {
@@ -67,7 +71,7 @@ impl Watermark {
         }
     }
 
-    /// Durably removes the watermark that a deleted WAL has left in `dir`, if there is one.
+    /// Durably removes the watermark in `dir`, if there is one.
     pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
         let path = dir.join(WATERMARK_FILE);
         if disk.exists(&path).map_err(io_at(&path, "stat"))? {
@@ -91,6 +95,7 @@ impl Watermark {
         for field in [self.seq, self.offset, self.term.0, self.last.term.0, self.last.index.0] {
             out.put_u64_le(field);
         }
+        out.put_u64_le(self.lineage.0);
 
         checksum.copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
         bytes
@@ -108,6 +113,7 @@ impl Watermark {
             offset: body.get_u64_le(),
             term: Term(body.get_u64_le()),
             last: LogPosition { term: Term(body.get_u64_le()), index: LogIndex(body.get_u64_le()) },
+            lineage: Lineage(body.get_u64_le()),
         })
     }
 }

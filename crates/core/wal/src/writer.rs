@@ -13,7 +13,7 @@ use crate::replay::{Collector, End, Replay, read_only, scan, torn_record};
 use crate::segment::{self, FILE_MODE, Segment, SegmentName};
 use crate::{WalError, WalOptions, WalSnapshot};
 use api::raft::{Entry, HardState};
-use api::{LogIndex, LogPosition, MemberId};
+use api::{Lineage, LogIndex, LogPosition, MemberId};
 use bytes::Bytes;
 use disk::{Disk, File, OpenOptions, SharedDisk};
 use std::path::{Path, PathBuf};
@@ -52,6 +52,8 @@ pub struct Wal {
     last_position: LogPosition,
     /// The file that records how far the WAL is synced, if `WalOptions::sync_tag` is set.
     watermark: Option<WatermarkFile>,
+    /// The lineage that the watermark names.
+    lineage: Lineage,
     /// The segments that this process has locked, oldest first. The last one, the tail, receives
     /// appends.
     segments: Vec<Segment>,
@@ -114,6 +116,7 @@ impl Wal {
             last_index: LogIndex(0),
             last_position: LogPosition::default(),
             watermark: None,
+            lineage: Lineage::UNKNOWN,
             segments: vec![Segment { name, path: name.path(dir), file }],
             offset,
             allocated,
@@ -317,6 +320,26 @@ impl Wal {
             return self.flush();
         }
         self.sync()
+    }
+
+    /// Durably records that the log belongs to `lineage`; see [`Recovery::lineage`]. Syncs the WAL
+    /// if that is a change. Nothing is recorded without [`WalOptions::sync_tag`].
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn set_lineage(&mut self, lineage: Lineage) -> Result<(), WalError> {
+        if lineage == self.lineage {
+            return Ok(());
+        }
+
+        self.lineage = lineage;
+        if self.options.sync_tag.is_none() {
+            // The watermark of an earlier process would name the wrong lineage.
+            return Watermark::remove(self.disk.as_ref(), &self.dir);
+        }
+
+        self.sync()?;
+        self.reset_watermark()
     }
 
     /// Returns the remaining and total size of the tail segment in bytes, or `None` if the next
@@ -544,11 +567,11 @@ impl Wal {
             offset: self.offset,
             term: self.hard_state.term.max(self.last_position.term),
             last: self.last_position,
+            lineage: self.lineage,
         }
     }
 
-    /// Durably sets the watermark to the end of a WAL that has just been created or opened, and
-    /// synced.
+    /// Durably sets the watermark to the end of a WAL that has just been synced.
     fn reset_watermark(&mut self) -> Result<(), WalError> {
         let Some(new_tag) = self.options.sync_tag else { return Ok(()) };
 
@@ -769,12 +792,23 @@ impl Recovery {
         Ok(watermark.map(|watermark| watermark.last))
     }
 
+    /// Returns the last lineage that [`Wal::set_lineage`] has recorded in this directory, or
+    /// [`Lineage::UNKNOWN`]. Go etcd may have written to the WAL since.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn lineage(&self) -> Result<Lineage, WalError> {
+        let watermark = Watermark::read(self.disk.as_ref(), &self.dir)?;
+        Ok(watermark.map_or(Lineage::UNKNOWN, |watermark| watermark.lineage))
+    }
+
     /// Prepares the WAL for appending. Removes temporary files, repairs a torn tail (keeping a copy
     /// of the segment as `<name>.broken`), then rewrites and syncs the tail.
     ///
     /// # Errors
     /// Fails on I/O errors.
     pub fn finish(self, options: WalOptions) -> Result<Wal, WalError> {
+        let lineage = self.lineage()?;
         let Recovery { disk, dir, segments, end, last_index, last_position, metadata, hard_state } =
             self;
 
@@ -798,6 +832,7 @@ impl Recovery {
             last_index,
             last_position,
             watermark: None,
+            lineage,
             segments,
             offset: end.offset,
             allocated,

@@ -26,6 +26,8 @@ pub struct DataFiles<'a> {
     pub has_foreign_writer: bool,
     /// Whether the log still has the last entry that oxetcd has synced.
     pub continues_own_log: bool,
+    /// The lineage that oxetcd has last recorded in the WAL directory.
+    pub wal_lineage: Lineage,
     /// The lineage of the backend, if the files are as a restore leaves them.
     pub restored: Option<Lineage>,
 }
@@ -58,6 +60,7 @@ impl<'a> DataFiles<'a> {
             applied,
             has_foreign_writer: false,
             continues_own_log: true,
+            wal_lineage: Lineage::UNKNOWN,
             restored: None,
         }
     }
@@ -89,10 +92,11 @@ impl<'a> DataFiles<'a> {
 
     /// Returns as much of the stored `provenance` as holds for these files.
     pub fn reconcile(&self, mut provenance: Provenance) -> (Provenance, Fit) {
-        let mut relation = match self.restored {
-            Some(origin) => provenance.history.compare_lineage(origin),
-            None => provenance.history.compare_log(self.snapshot, self.committed),
-        };
+        // The log reaches back only to its raft snapshot, so its entries may not reveal a lineage.
+        let mut relation = provenance.history.compare_lineage(self.lineage());
+        if self.restored.is_none() && !relation.is_different() {
+            relation = provenance.history.compare_log(self.snapshot, self.committed);
+        }
         if failpoint::mutant!("staleProvenanceTrusted") {
             relation = Relation::Same;
         }
@@ -100,7 +104,8 @@ impl<'a> DataFiles<'a> {
         let end = self.last.index.max(self.applied);
         let predates_lineage = end < provenance.history.forced_at;
         if provenance.identity != self.identity || relation.is_different() || predates_lineage {
-            return (self.new_provenance(), Fit::Other);
+            let history = History::new(self.lineage());
+            return (Provenance { history, ..self.new_provenance() }, Fit::Other);
         }
 
         // A log that was rolled back will reuse the indexes after its end.
@@ -143,6 +148,18 @@ impl<'a> DataFiles<'a> {
         }
     }
 
+    /// Returns the lineage that these files show by themselves, which may be unknown.
+    fn lineage(&self) -> Lineage {
+        // Go etcd does not update the WAL's lineage when it begins another history.
+        let may_be_outdated = self.has_foreign_writer && !self.continues_own_log;
+
+        match self.restored {
+            Some(origin) => origin,
+            None if self.wal_lineage.is_complete() && !may_be_outdated => self.wal_lineage,
+            None => Lineage::UNKNOWN,
+        }
+    }
+
     /// Returns the provenance that follows from these files alone.
     fn new_provenance(&self) -> Provenance {
         match self.restored {
@@ -177,6 +194,7 @@ mod tests {
             applied: position.index,
             has_foreign_writer: true,
             continues_own_log: true,
+            wal_lineage: Lineage::UNKNOWN,
             restored: None,
         }
     }
@@ -209,6 +227,19 @@ mod tests {
         let without_request = history_with_log_until(3, 50);
         assert_eq!(without_request.term_starts.len(), 1);
         assert_eq!(without_request.term_hash(Term(3)), 0);
+    }
+
+    #[test]
+    fn log_of_another_lineage_keeps_its_own() {
+        let wal_lineage = Lineage::from_random(7);
+        let put_back = DataFiles { wal_lineage, ..files(3, 90) };
+
+        let (provenance, fit) = put_back.reconcile(stored());
+        assert_eq!((provenance.history, fit), (History::new(wal_lineage), Fit::Other));
+
+        let (continued_by_go, _) =
+            DataFiles { continues_own_log: false, ..put_back }.reconcile(stored());
+        assert_eq!(continued_by_go.history.lineage, Lineage::UNKNOWN);
     }
 
     #[test]

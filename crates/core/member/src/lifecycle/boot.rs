@@ -517,7 +517,7 @@ fn open_existing(
     }
 
     // Check the side files against them.
-    let data = describe_data(identity, &snapshot, &replay, &store, opening.last_synced()?);
+    let data = describe_data(identity, &snapshot, &replay, &store, &opening)?;
     let (mut provenance, fit) = data.load_provenance(&boot.disk, layout)?;
     let start = Start {
         fit,
@@ -663,8 +663,8 @@ fn describe_data<'a>(
     snapshot: &WalSnapshot,
     replay: &'a Replay,
     store: &Store,
-    last_synced: Option<LogPosition>,
-) -> DataFiles<'a> {
+    opening: &Recovery,
+) -> Result<DataFiles<'a>, Fatal> {
     // Both Go's etcdutl and ours leave a raft snapshot in term 1, and no entry after it.
     let is_newly_restored = snapshot.term == Term(1)
         && replay.entries.is_empty()
@@ -677,12 +677,13 @@ fn describe_data<'a>(
 
     // An interrupted install will bring the backend to the raft snapshot.
     let applied = store.consistent_index().max(snapshot.index);
-    DataFiles {
+    Ok(DataFiles {
         has_foreign_writer: store.has_foreign_writer(identity.member_id),
-        continues_own_log: last_synced.is_some_and(is_in_log),
+        continues_own_log: opening.last_synced()?.is_some_and(is_in_log),
+        wal_lineage: opening.lineage()?,
         restored: is_newly_restored.then(|| store.origin()),
         ..DataFiles::new(identity, snapshot, replay, applied)
-    }
+    })
 }
 
 /// Applies the `quarantine`, if any. Returns the state that the replay must then yield.
@@ -1028,9 +1029,19 @@ fn assemble<T>(
     opened: Opened,
 ) -> Result<(Member<T>, WalWriter), Fatal> {
     let Opened {
-        wal, replay, mut store, snapshot, snapshotter, provenance, is_provenance_new, ..
+        mut wal,
+        replay,
+        mut store,
+        snapshot,
+        snapshotter,
+        provenance,
+        is_provenance_new,
+        ..
     } = opened;
     let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
+
+    // A new or rebuilt WAL does not name its lineage yet.
+    wal.set_lineage(provenance.history.lineage)?;
 
     // Load the backend's state.
     if let Some(threshold) = boot.member.tuning.defrag_threshold_bytes {

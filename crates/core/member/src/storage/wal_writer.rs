@@ -153,6 +153,8 @@ impl WalWriter {
             WalTask::Purge { keep_from } => self.purge_and_preallocate(keep_from),
             WalTask::CheckSpace => Ok(()),
             WalTask::Provenance(provenance) => {
+                // The WAL comes first, because a start believes it if the two disagree.
+                self.wal.set_lineage(provenance.history.lineage)?;
                 self.unsaved_provenance = Some(provenance);
                 self.try_save_provenance()
             }

@@ -2,11 +2,11 @@
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, MessageType};
-use api::{ClusterId, Identity, LogIndex, MemberId, Revision, Term};
+use api::{ClusterId, Identity, Lineage, LogIndex, MemberId, Revision, Term};
 use disk::{Crash, OpenOptions, SimDisk, SimOptions};
 use driver::{Driver, initial_cluster};
 use member::{BootConfig, InitialCluster};
-use member::{Input, Request};
+use member::{Input, Provenance, Request};
 use prost::Message as _;
 use std::path::Path;
 use wal::WalSnapshot;
@@ -469,6 +469,51 @@ fn database_that_is_rebuilt_from_the_wal_keeps_its_disputes() {
     let Driver { member, .. } = boot(&disk, InitialCluster::default(), false);
 
     assert_eq!(member.provenance(), &provenance);
+}
+
+/// Runs a single member with a WAL watermark until it has a lineage, and returns its provenance.
+fn run_with_watermark(disk: &SimDisk) -> Provenance {
+    let mut config = boot_config(disk, initial_cluster(&[1]), false);
+    config.wal.sync_tag = Some(1);
+    let mut driver: Driver = Driver::boot(config).unwrap();
+    driver.enqueue("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
+    driver.run();
+
+    let provenance = driver.member.provenance().clone();
+    assert!(provenance.history.lineage.is_complete());
+    driver.stop();
+    provenance
+}
+
+#[test]
+fn files_that_are_put_back_keep_their_lineage() {
+    let disk = disk();
+    let layout = boot_config(&disk, InitialCluster::default(), false).layout();
+    let original = run_with_watermark(&disk);
+
+    // A restored cluster has left its side file, which no entry of the log contradicts.
+    let restored = Provenance::new(original.identity, Lineage::from_random(7));
+    restored.save(&disk.shared(), &layout).unwrap();
+
+    assert_eq!(run_with_watermark(&disk).history.lineage, original.history.lineage);
+}
+
+#[test]
+fn forced_lineage_outlasts_the_watermark_of_the_old_one() {
+    // `--unsafe-no-fsync` keeps no watermark.
+    for sync_tag in [Some(1), None] {
+        let disk = disk();
+        let original = run_with_watermark(&disk).history.lineage;
+
+        let mut config = boot_config(&disk, InitialCluster::default(), true);
+        config.wal.sync_tag = sync_tag;
+        let driver: Driver = Driver::boot(config).unwrap();
+        let forced = driver.member.provenance().history.lineage;
+        driver.stop();
+
+        assert_ne!(forced, original);
+        assert_eq!(run_with_watermark(&disk).history.lineage, forced);
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::{assert_reproduces, empty_disk, entry, fixture, install};
 use api::raft::HardState;
-use api::{LogIndex, MemberId, Term};
+use api::{Lineage, LogIndex, MemberId, Term};
 use std::path::Path;
 use wal::{Loss, Recovery, Wal, WalOptions, WalSnapshot};
 
@@ -10,6 +10,7 @@ const DIR: &str = "/wal";
 const SEGMENT: &str = "wal/0000000000000000-0000000000000000.wal";
 const WATERMARK: &str = "wal/synced.tmp";
 const SEGMENT_BYTES: u64 = 2048;
+const LINEAGE: Lineage = Lineage(0x0123_4567_89ab_cdef);
 /// The entries. Each is synced by itself.
 const PAYLOADS: [&str; 3] = ["first entry", "second entry", "third entry"];
 
@@ -22,6 +23,7 @@ fn sync_markers_and_watermark_are_reproduced() {
         ..WalOptions::default()
     };
     let mut wal = Wal::create(disk.shared(), Path::new(DIR), "metadata".into(), options).unwrap();
+    wal.set_lineage(LINEAGE).unwrap();
 
     let state = HardState { term: Term(5), vote: MemberId(7), commit: LogIndex(0) };
     for (index, payload) in (1..).zip(PAYLOADS) {
@@ -42,6 +44,8 @@ fn open(segment: &[u8]) -> (usize, Option<Loss>) {
 
     let start = WalSnapshot::default();
     let (recovery, replay) = Recovery::open(disk.shared(), Path::new(DIR), &start).unwrap();
+    assert_eq!(recovery.lineage().unwrap(), LINEAGE);
+
     (replay.entries.len(), recovery.find_loss().unwrap())
 }
 
