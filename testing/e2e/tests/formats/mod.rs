@@ -20,18 +20,18 @@ const RELEASE: &str = "testing/e2e/testdata/v0.1.0";
 
 /// The state of the member at revision 7, which is its last.
 const KEYS: &str = "color\nblue\nleased\nyes\n";
-const HASH: u32 = 3_162_867_757;
-const DIGEST: u64 = 2_777_143_424_683_673_983;
-const LINEAGE: u64 = 0x1_c61e_f115;
-const TIMELINE: &str = "0001-cdf818194e3a8c32-2930d058";
+const HASH: u32 = 539_861_362;
+const DIGEST: u64 = 536_847_370_811_799_968;
+const LINEAGE: u64 = 0x1_c23a_f5b9;
+const TIMELINE: &str = "0001-cdf818194e3a8c32-44ff1f7d";
 /// The only sample in `revision.ages`.
 const SAMPLED_REVISION: i64 = 5;
-const SAMPLED_AGE_MS: u64 = 11_901;
+const SAMPLED_AGE_MS: u64 = 12_300;
 
 /// The hash that both backups have at revision 5, which a restore reaches through a change file.
 const HASH_AT_5: u32 = 2_025_966_678;
 /// The hash of `sealed` at revision 7. Its lease has another ID than that in `plain`.
-const SEALED_HASH: u32 = 760_790_238;
+const SEALED_HASH: u32 = 2_052_499_140;
 
 /// The extracted files of the release.
 struct Files(TempDir);
