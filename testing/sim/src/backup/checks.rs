@@ -143,9 +143,8 @@ impl World {
             }
             Target::Time(unix_ms) => {
                 let mut states = self.states_between(unix_ms, unix_ms);
-                if let Some(undone) = self.undone.iter().find(|times| times.contains(&unix_ms)) {
-                    states.extend(self.states_between(undone.start, undone.start));
-                }
+                let undone = self.undone.iter().find(|(times, _)| times.contains(&unix_ms));
+                states.extend(undone.map(|(_, entry)| &self.log[*entry]));
                 states
             }
         }

@@ -403,10 +403,11 @@ impl World {
         let image = self.production().image();
         let saved = self.production().saved();
         let image_ms = self.true_ms;
+        let image_entry = self.log.len() - 1;
         self.put();
         self.run_for(2000)?;
         self.wait_for_health()?;
-        self.undone.push(image_ms..self.true_ms);
+        self.undone.push((image_ms..self.true_ms, image_entry));
 
         let mut production = Cluster::open(&image, self.flags.clone(), self.true_ms);
         production.start(&mut self.rng, &saved);

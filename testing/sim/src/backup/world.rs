@@ -47,9 +47,10 @@ pub struct World {
     pub write_every: u64,
 
     pub log: Vec<LogEntry>,
-    /// The true times whose changes a rollback has undone. Once the operator has promoted the
-    /// rolled-back cluster, a restore follows its history, in which nothing happened then.
-    pub undone: Vec<Range<u64>>,
+    /// The true times whose changes a rollback has undone, with the index in `log` of the state
+    /// that it went back to. Once the operator has promoted the rolled-back cluster, a restore
+    /// follows its history, in which that state lasted.
+    pub undone: Vec<(Range<u64>, usize)>,
     /// The true time until which a restore may fail although the leader reports health, because it
     /// has yet to check the objects.
     pub unchecked_until_ms: u64,

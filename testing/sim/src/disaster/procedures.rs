@@ -1,12 +1,14 @@
 //! Runs a generated operator [`Procedure`], and checks that the cluster then recovers.
 //!
 //! It may stay down only if the procedure can leave two histories or an unusable directory, and a
-//! member reports that. Go etcd is imitated by its effect on the files: while a member "runs Go",
-//! its side files do not change, and the last commit of its database is not its own.
+//! member reports that or has the files of two clusters.
+//!
+//! Go etcd is imitated by its effect on the files: while a member "runs Go", its side files do not
+//! change, and the last commit of its database is not its own.
 
 use super::Report;
 use super::episodes::{NEVER, NO_RECOVERY};
-use super::machine::{self, MACHINES, Machine, State, layout};
+use super::machine::{self, MACHINES, Machine, Process, State, layout};
 use super::world::World;
 use disk::{Crash, SimDisk};
 use driver::procedure::{ALL, CopiedFirst, Files, Implementation, Procedure, Step};
@@ -83,11 +85,7 @@ fn needs_operator(machine: &Machine) -> bool {
     let member = &process.member;
     let status = member.peer_status();
 
-    // Its WAL is from one cluster, and its database from another.
-    let is_unlisted = !status.provenance.members.contains_key(&status.id());
-
-    is_unlisted
-        || member.stats().foreign_peers > 0
+    member.stats().foreign_peers > 0
         || member.stats().is_disputed
         || member.wait().is_some_and(Wait::is_fence)
         || LogEnd::of(status.last, status.lineage()) == LogEnd::Empty
@@ -150,7 +148,15 @@ impl World {
         let cluster_id = |m: usize| Some(self.machines[m].process()?.member.identity().cluster_id);
         let has_two_clusters = (1..MACHINES).any(|m| cluster_id(m) != cluster_id(0));
 
-        has_two_clusters || self.machines.iter().any(needs_operator)
+        // The WAL is from one cluster, and the database from another.
+        let is_unlisted = |process: &Process| {
+            let own = process.member.provenance();
+            !own.members.contains_key(&own.identity.member_id)
+        };
+        let has_mixed_files = self.may_mix_histories
+            && self.machines.iter().filter_map(Machine::process).any(is_unlisted);
+
+        has_two_clusters || has_mixed_files || self.machines.iter().any(needs_operator)
     }
 
     /// Returns whether a member waits for a machine that has rejoined under a new ID, of which a
