@@ -150,6 +150,8 @@ pub(crate) struct PageChecksums {
     table: Mutex<Table>,
     /// Has its own lock, so that readers never wait for its I/O.
     side: Mutex<SideFile>,
+    /// Whether the side file was missing or stale when the database was opened.
+    were_recomputed: bool,
 }
 
 impl PageChecksums {
@@ -175,6 +177,7 @@ impl PageChecksums {
             None => None,
         };
 
+        let were_recomputed = loaded.is_none();
         let (table, file) = loaded.unzip();
         let table = Mutex::new(table.unwrap_or_default());
         let side = SideFile {
@@ -185,7 +188,7 @@ impl PageChecksums {
             writer_tag: stamp as u16,
             commits_until_retry: 0,
         };
-        Ok(Some(PageChecksums { table, side: Mutex::new(side) }))
+        Ok(Some(PageChecksums { table, side: Mutex::new(side), were_recomputed }))
     }
 
     /// Opens the side file and reads its table. Returns `None` if the file is missing or unusable,
@@ -400,6 +403,12 @@ impl Inner {
 }
 
 impl Db {
+    /// Returns whether the database was opened without a side file that matches its last commit, as
+    /// it is after the file was replaced. Always `false` if checksums are turned off.
+    pub fn has_recomputed_checksums(&self) -> bool {
+        self.0.checksums.as_ref().is_some_and(|checksums| checksums.were_recomputed)
+    }
+
     /// Returns the writer tag, which is that of the last commit until [`Db::set_writer_tag`] is
     /// called. It is 0 after a commit by bbolt, and `None` if checksums are turned off.
     pub fn writer_tag(&self) -> Option<u16> {

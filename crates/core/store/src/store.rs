@@ -572,6 +572,11 @@ impl Store {
         self.db.writer_tag().is_some_and(|tag| tag != writer_tag(member_id))
     }
 
+    /// See [`Db::has_recomputed_checksums`].
+    pub fn has_recomputed_checksums(&self) -> bool {
+        self.db.has_recomputed_checksums()
+    }
+
     /// Returns the database size in bytes: the expected high-water mark after all pending changes
     /// are flushed, assuming that they fill free pages first.
     pub fn size(&self) -> i64 {

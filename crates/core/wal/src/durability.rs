@@ -55,6 +55,7 @@ pub(crate) struct Watermark {
     pub term: Term,
     /// The end of the raft log.
     pub last: LogPosition,
+    /// The history that the log belongs to, which may be unknown.
     pub lineage: Lineage,
 }
 
@@ -156,8 +157,8 @@ impl WatermarkFile {
         self.tag
     }
 
-    /// Overwrites the watermark without a sync. Ignores errors, because an older watermark is
-    /// still true.
+    /// Overwrites the watermark without a sync. Ignores errors, because an older end of the WAL
+    /// is still true.
     pub fn advance(&self, watermark: &Watermark) {
         let _ = self.file.write_at(&watermark.encode(), 0);
     }

@@ -322,11 +322,12 @@ impl Wal {
         self.sync()
     }
 
-    /// Durably records that the log belongs to `lineage`; see [`Recovery::lineage`]. Syncs the WAL
-    /// if that is a change. Nothing is recorded without [`WalOptions::sync_tag`].
+    /// Records in the watermark that the log belongs to `lineage`; see [`Recovery::lineage`]. A
+    /// change syncs the WAL and the watermark. Without [`WalOptions::sync_tag`], it removes any
+    /// watermark instead.
     ///
     /// # Errors
-    /// Fails on I/O errors.
+    /// Fails on I/O errors. If the disk is too full for the watermark, that is only logged.
     pub fn set_lineage(&mut self, lineage: Lineage) -> Result<(), WalError> {
         if lineage == self.lineage {
             return Ok(());

@@ -141,7 +141,7 @@ impl Node {
             applied: LogIndex(self.commit as u64),
             has_foreign_writer: false,
             continues_own_log: true,
-            wal_lineage: self.provenance.history.lineage,
+            wal_lineage: Lineage::UNKNOWN,
             restored: None,
         };
         let (provenance, fit) = files.reconcile(self.provenance.clone());

@@ -26,7 +26,8 @@ pub struct DataFiles<'a> {
     pub has_foreign_writer: bool,
     /// Whether the log still has the last entry that oxetcd has synced.
     pub continues_own_log: bool,
-    /// The lineage that oxetcd has last recorded in the WAL directory.
+    /// The lineage that the WAL directory names, if an operator may have put it back together with
+    /// the backend. Otherwise it is unknown.
     pub wal_lineage: Lineage,
     /// The lineage of the backend, if the files are as a restore leaves them.
     pub restored: Option<Lineage>,
@@ -92,11 +93,17 @@ impl<'a> DataFiles<'a> {
 
     /// Returns as much of the stored `provenance` as holds for these files.
     pub fn reconcile(&self, mut provenance: Provenance) -> (Provenance, Fit) {
-        // The log reaches back only to its raft snapshot, so its entries may not reveal a lineage.
-        let mut relation = provenance.history.compare_lineage(self.lineage());
-        if self.restored.is_none() && !relation.is_different() {
-            relation = provenance.history.compare_log(self.snapshot, self.committed);
+        // Files from before a restore keep their lineage, or raft would mix the two histories.
+        let names_lineage = self.restored.is_none() && self.wal_lineage.is_complete();
+        if names_lineage && provenance.history.compare_lineage(self.wal_lineage).is_different() {
+            let history = History::new(self.wal_lineage);
+            return (Provenance { history, ..self.new_provenance() }, Fit::Other);
         }
+
+        let mut relation = match self.restored {
+            Some(origin) => provenance.history.compare_lineage(origin),
+            None => provenance.history.compare_log(self.snapshot, self.committed),
+        };
         if failpoint::mutant!("staleProvenanceTrusted") {
             relation = Relation::Same;
         }
@@ -104,8 +111,7 @@ impl<'a> DataFiles<'a> {
         let end = self.last.index.max(self.applied);
         let predates_lineage = end < provenance.history.forced_at;
         if provenance.identity != self.identity || relation.is_different() || predates_lineage {
-            let history = History::new(self.lineage());
-            return (Provenance { history, ..self.new_provenance() }, Fit::Other);
+            return (self.new_provenance(), Fit::Other);
         }
 
         // A log that was rolled back will reuse the indexes after its end.
@@ -145,18 +151,6 @@ impl<'a> DataFiles<'a> {
                 "nothing links the log to the stored lineage; learning the lineage again"
             );
             provenance.history = History::default();
-        }
-    }
-
-    /// Returns the lineage that these files show by themselves, which may be unknown.
-    fn lineage(&self) -> Lineage {
-        // Go etcd does not update the WAL's lineage when it begins another history.
-        let may_be_outdated = self.has_foreign_writer && !self.continues_own_log;
-
-        match self.restored {
-            Some(origin) => origin,
-            None if self.wal_lineage.is_complete() && !may_be_outdated => self.wal_lineage,
-            None => Lineage::UNKNOWN,
         }
     }
 
@@ -236,10 +230,16 @@ mod tests {
 
         let (provenance, fit) = put_back.reconcile(stored());
         assert_eq!((provenance.history, fit), (History::new(wal_lineage), Fit::Other));
+    }
 
-        let (continued_by_go, _) =
-            DataFiles { continues_own_log: false, ..put_back }.reconcile(stored());
-        assert_eq!(continued_by_go.history.lineage, Lineage::UNKNOWN);
+    #[test]
+    fn disproved_lineage_is_not_taken_from_the_wal() {
+        let mut forced = Provenance::new(Identity::default(), Lineage::from_random(7));
+        forced.history.forced_at = LogIndex(100);
+        let before_the_force = DataFiles { wal_lineage: forced.history.lineage, ..files(3, 90) };
+
+        let (provenance, _) = before_the_force.reconcile(forced);
+        assert_eq!(provenance.history.lineage, Lineage::UNKNOWN);
     }
 
     #[test]

@@ -675,12 +675,21 @@ fn describe_data<'a>(
             || term_in_log(replay, position.index) == Some(position.term)
     };
 
+    let has_foreign_writer = store.has_foreign_writer(identity.member_id);
+    let continues_own_log = opening.last_synced()?.is_some_and(is_in_log);
+
+    // The WAL's lineage says nothing about a backend that has stayed with the side files, or about
+    // a log that Go etcd has since taken over.
+    let is_taken_over = has_foreign_writer && !continues_own_log;
+    let may_be_put_back = store.has_recomputed_checksums() && !is_taken_over;
+    let wal_lineage = if may_be_put_back { opening.lineage()? } else { Lineage::UNKNOWN };
+
     // An interrupted install will bring the backend to the raft snapshot.
     let applied = store.consistent_index().max(snapshot.index);
     Ok(DataFiles {
-        has_foreign_writer: store.has_foreign_writer(identity.member_id),
-        continues_own_log: opening.last_synced()?.is_some_and(is_in_log),
-        wal_lineage: opening.lineage()?,
+        has_foreign_writer,
+        continues_own_log,
+        wal_lineage,
         restored: is_newly_restored.then(|| store.origin()),
         ..DataFiles::new(identity, snapshot, replay, applied)
     })
@@ -1040,7 +1049,7 @@ fn assemble<T>(
     } = opened;
     let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
 
-    // A new or rebuilt WAL does not name its lineage yet.
+    // The WAL may be new, or this start may have changed the lineage.
     wal.set_lineage(provenance.history.lineage)?;
 
     // Load the backend's state.

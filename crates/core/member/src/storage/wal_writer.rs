@@ -153,7 +153,7 @@ impl WalWriter {
             WalTask::Purge { keep_from } => self.purge_and_preallocate(keep_from),
             WalTask::CheckSpace => Ok(()),
             WalTask::Provenance(provenance) => {
-                // The WAL comes first, because a start believes it if the two disagree.
+                // The WAL comes first, so that a copy of it never names an outdated lineage.
                 self.wal.set_lineage(provenance.history.lineage)?;
                 self.unsaved_provenance = Some(provenance);
                 self.try_save_provenance()

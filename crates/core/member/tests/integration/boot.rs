@@ -6,7 +6,7 @@ use api::{ClusterId, Identity, Lineage, LogIndex, MemberId, Revision, Term};
 use disk::{Crash, OpenOptions, SimDisk, SimOptions};
 use driver::{Driver, initial_cluster};
 use member::{BootConfig, InitialCluster};
-use member::{Input, Provenance, Request};
+use member::{Input, Request};
 use prost::Message as _;
 use std::path::Path;
 use wal::WalSnapshot;
@@ -471,31 +471,57 @@ fn database_that_is_rebuilt_from_the_wal_keeps_its_disputes() {
     assert_eq!(member.provenance(), &provenance);
 }
 
-/// Runs a single member with a WAL watermark until it has a lineage, and returns its provenance.
-fn run_with_watermark(disk: &SimDisk) -> Provenance {
-    let mut config = boot_config(disk, initial_cluster(&[1]), false);
+/// Returns the configuration of a single member with a watermark and page checksums.
+fn config_with_side_files(disk: &SimDisk, force: bool) -> BootConfig {
+    let mut config = boot_config(disk, initial_cluster(&[1]), force);
     config.wal.sync_tag = Some(1);
+    config.store.checksums = Some(config.layout().checksums());
+    config
+}
+
+/// Starts a member, writes a key and stops it. Returns its lineage.
+fn run_and_stop(config: BootConfig) -> Lineage {
     let mut driver: Driver = Driver::boot(config).unwrap();
     driver.enqueue("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     driver.run();
 
-    let provenance = driver.member.provenance().clone();
-    assert!(provenance.history.lineage.is_complete());
+    let lineage = driver.member.provenance().history.lineage;
+    assert!(lineage.is_complete());
     driver.stop();
-    provenance
+    lineage
+}
+
+/// Replaces the files in `dir` with those on the disk `copy`.
+fn put_back(disk: &SimDisk, copy: &SimDisk, dir: &Path) {
+    disk.shared().remove_dir_all(dir).unwrap();
+    disk.shared().create_dir_all(dir, 0o700).unwrap();
+
+    for path in copy.list().iter().filter(|path| path.starts_with(dir)) {
+        disk.shared().write_atomically(path, &copy.read_whole(path).unwrap()).unwrap();
+    }
 }
 
 #[test]
-fn files_that_are_put_back_keep_their_lineage() {
-    let disk = disk();
-    let layout = boot_config(&disk, InitialCluster::default(), false).layout();
-    let original = run_with_watermark(&disk);
+fn wal_that_is_put_back_brings_its_lineage_only_with_the_database() {
+    for includes_database in [true, false] {
+        let disk = disk();
+        let layout = config_with_side_files(&disk, false).layout();
+        let original = run_and_stop(config_with_side_files(&disk, false));
+        let copy = disk.fork();
 
-    // A restored cluster has left its side file, which no entry of the log contradicts.
-    let restored = Provenance::new(original.identity, Lineage::from_random(7));
-    restored.save(&disk.shared(), &layout).unwrap();
+        // The checksums also fit the commit before the last one, so make two.
+        run_and_stop(config_with_side_files(&disk, true));
+        let forced = run_and_stop(config_with_side_files(&disk, false));
 
-    assert_eq!(run_with_watermark(&disk).history.lineage, original.history.lineage);
+        put_back(&disk, &copy, &layout.wal);
+        if includes_database {
+            put_back(&disk, &copy, &layout.snap);
+        }
+
+        let expected = if includes_database { original } else { forced };
+        assert_ne!(forced, original);
+        assert_eq!(run_and_stop(config_with_side_files(&disk, false)), expected);
+    }
 }
 
 #[test]
@@ -503,16 +529,16 @@ fn forced_lineage_outlasts_the_watermark_of_the_old_one() {
     // `--unsafe-no-fsync` keeps no watermark.
     for sync_tag in [Some(1), None] {
         let disk = disk();
-        let original = run_with_watermark(&disk).history.lineage;
+        run_and_stop(config_with_side_files(&disk, false));
 
-        let mut config = boot_config(&disk, InitialCluster::default(), true);
+        let mut config = config_with_side_files(&disk, true);
         config.wal.sync_tag = sync_tag;
-        let driver: Driver = Driver::boot(config).unwrap();
-        let forced = driver.member.provenance().history.lineage;
-        driver.stop();
+        let checksums = config.layout().checksums();
+        let forced = run_and_stop(config);
 
-        assert_ne!(forced, original);
-        assert_eq!(run_with_watermark(&disk).history.lineage, forced);
+        // Without its checksums, the database looks as if it had been put back.
+        disk.shared().remove_file(&checksums).unwrap();
+        assert_eq!(run_and_stop(config_with_side_files(&disk, false)), forced);
     }
 }
 
