@@ -79,8 +79,9 @@ impl<'a> DataFiles<'a> {
             return Ok(self.reconcile(stored));
         }
 
+        let mut provenance = self.put_back_provenance().unwrap_or_else(|| self.new_provenance());
+
         // The latest repair has a second copy of the vote floor.
-        let mut provenance = self.new_provenance();
         let latest = repair::kept_files(disk, layout)?.pop();
         if let Some((member, floor)) = latest.and_then(|kept| kept.vote_floor)
             && member == self.identity
@@ -94,10 +95,10 @@ impl<'a> DataFiles<'a> {
     /// Returns as much of the stored `provenance` as holds for these files.
     pub fn reconcile(&self, mut provenance: Provenance) -> (Provenance, Fit) {
         // Files from before a restore keep their lineage, or raft would mix the two histories.
-        let names_lineage = self.restored.is_none() && self.wal_lineage.is_complete();
-        if names_lineage && provenance.history.compare_lineage(self.wal_lineage).is_different() {
-            let history = History::new(self.wal_lineage);
-            return (Provenance { history, ..self.new_provenance() }, Fit::Other);
+        if let Some(put_back) = self.put_back_provenance()
+            && provenance.history.compare_lineage(put_back.history.lineage).is_different()
+        {
+            return (put_back, Fit::Other);
         }
 
         let mut relation = match self.restored {
@@ -154,7 +155,15 @@ impl<'a> DataFiles<'a> {
         }
     }
 
-    /// Returns the provenance that follows from these files alone.
+    /// Returns a new provenance with the WAL's lineage, if that is known.
+    fn put_back_provenance(&self) -> Option<Provenance> {
+        let is_known = self.restored.is_none() && self.wal_lineage.is_complete();
+        let history = History::new(self.wal_lineage);
+
+        is_known.then(|| Provenance { history, ..self.new_provenance() })
+    }
+
+    /// Returns the provenance that follows from etcd's files alone.
     fn new_provenance(&self) -> Provenance {
         match self.restored {
             Some(origin) => Provenance::new(self.identity, origin),

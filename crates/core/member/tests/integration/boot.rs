@@ -493,9 +493,11 @@ fn run_and_stop(config: BootConfig) -> Lineage {
 
 /// Replaces the files in `dir` with those on the disk `copy`.
 fn put_back(disk: &SimDisk, copy: &SimDisk, dir: &Path) {
-    disk.shared().remove_dir_all(dir).unwrap();
-    disk.shared().create_dir_all(dir, 0o700).unwrap();
+    for path in disk.list().iter().filter(|path| path.starts_with(dir)) {
+        disk.shared().remove_file(path).unwrap();
+    }
 
+    disk.shared().create_dir_all(dir, 0o700).unwrap();
     for path in copy.list().iter().filter(|path| path.starts_with(dir)) {
         disk.shared().write_atomically(path, &copy.read_whole(path).unwrap()).unwrap();
     }
@@ -522,6 +524,19 @@ fn wal_that_is_put_back_brings_its_lineage_only_with_the_database() {
         assert_ne!(forced, original);
         assert_eq!(run_and_stop(config_with_side_files(&disk, false)), expected);
     }
+}
+
+#[test]
+fn files_keep_their_lineage_in_a_directory_without_side_files() {
+    let copy = disk();
+    let layout = config_with_side_files(&copy, false).layout();
+    let original = run_and_stop(config_with_side_files(&copy, false));
+
+    let disk = disk();
+    put_back(&disk, &copy, &layout.snap);
+    put_back(&disk, &copy, &layout.wal);
+
+    assert_eq!(run_and_stop(config_with_side_files(&disk, false)), original);
 }
 
 #[test]
