@@ -409,6 +409,18 @@ impl Db {
         self.0.checksums.as_ref().is_some_and(|checksums| checksums.were_recomputed)
     }
 
+    /// Deletes a side file that does not match the last commit, instead of leaving it for the next
+    /// commit to replace. It can then no longer match an old copy of the database. Errors are
+    /// ignored, as they are for every side file.
+    pub fn remove_stale_checksums(&self) {
+        let Some(checksums) = &self.0.checksums else { return };
+        let side = checksums.side();
+
+        if let (Some(path), None) = (&side.path, &side.file) {
+            let _ = side.disk.remove_file(path);
+        }
+    }
+
     /// Returns the writer tag, which is that of the last commit until [`Db::set_writer_tag`] is
     /// called. It is 0 after a commit by bbolt, and `None` if checksums are turned off.
     pub fn writer_tag(&self) -> Option<u16> {

@@ -577,6 +577,11 @@ impl Store {
         self.db.has_recomputed_checksums()
     }
 
+    /// See [`Db::remove_stale_checksums`].
+    pub fn remove_stale_checksums(&self) {
+        self.db.remove_stale_checksums();
+    }
+
     /// Returns the database size in bytes: the expected high-water mark after all pending changes
     /// are flushed, assuming that they fill free pages first.
     pub fn size(&self) -> i64 {

@@ -1052,6 +1052,9 @@ fn assemble<T>(
     // The WAL may be new, or this start may have changed the lineage.
     wal.set_lineage(provenance.history.lineage)?;
 
+    // The next start takes matching checksums as a sign that the provenance describes the backend.
+    store.remove_stale_checksums();
+
     // Load the backend's state.
     if let Some(threshold) = boot.member.tuning.defrag_threshold_bytes {
         defragment(&mut store, &layout.db, threshold)?;

@@ -540,6 +540,28 @@ fn files_keep_their_lineage_in_a_directory_without_side_files() {
 }
 
 #[test]
+fn files_that_return_before_a_flush_keep_their_lineage() {
+    let disk = disk();
+    let layout = config_with_side_files(&disk, false).layout();
+    let original = run_and_stop(config_with_side_files(&disk, false));
+    let copy = disk.fork();
+
+    // The member starts on other files, and is killed before it has saved their checksums.
+    let other = copy.fork();
+    run_and_stop(config_with_side_files(&other, true));
+    put_back(&disk, &other, &layout.snap);
+    put_back(&disk, &other, &layout.wal);
+    let driver: Driver = Driver::boot(config_with_side_files(&disk, false)).unwrap();
+    assert_ne!(driver.member.provenance().history.lineage, original);
+    drop(driver);
+    crash(&disk);
+
+    put_back(&disk, &copy, &layout.snap);
+    put_back(&disk, &copy, &layout.wal);
+    assert_eq!(run_and_stop(config_with_side_files(&disk, false)), original);
+}
+
+#[test]
 fn forced_lineage_outlasts_the_watermark_of_the_old_one() {
     // `--unsafe-no-fsync` keeps no watermark.
     for sync_tag in [Some(1), None] {
