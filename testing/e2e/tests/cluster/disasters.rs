@@ -13,7 +13,7 @@ use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::{http, request};
 use prost::Message as _;
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 const AUTOPILOT: &[&str] = &["--autopilot"];
@@ -338,6 +338,64 @@ async fn member_on_an_old_copy_of_its_disk_is_resynced() {
 
     assert_eq!(cluster.id(0).await, id);
     assert!(cluster.member_file(0, "damaged/1/member/snap/db").exists());
+    cluster.assert_consistent().await;
+}
+
+/// Returns the lineage that a member reports to its peers, or 0 if it has none.
+fn lineage(launch: &Launch) -> u64 {
+    let peer_url = launch.peer_url();
+    let (_, status) = http::get(peer_url.trim_start_matches("http://"), "/oxetcd/v1/status");
+
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+    status["running"]["provenance"]["lineage"].as_u64().expect("the member runs")
+}
+
+/// Stops all members, and starts them with `binary`.
+fn switch_all(cluster: &mut TestCluster, binary: &Path) {
+    for n in 0..3 {
+        cluster.stop(n);
+        cluster.launch(n).binary = binary.to_owned();
+    }
+    cluster.start_members(&[0, 1, 2]);
+}
+
+#[tokio::test]
+async fn copy_from_before_a_run_of_go_catches_up() {
+    let Some(reference) = Reference::find() else { return };
+    let dir = TempDir::for_cluster("round-trip");
+    let mut cluster = start(&dir, &["--snapshot-count=5"]).await;
+    let original = lineage(cluster.launch(0));
+
+    let data_dir = cluster.launch(0).data_dir.clone();
+    let old_copy = dir.join("old-copy");
+    cluster.stop(0);
+    stdout_of(Command::new("cp").arg("-a").args([&data_dir, &old_copy]));
+    cluster.start(0);
+
+    // Go's raft snapshots leave no entry that would link the logs to the stored lineage.
+    switch_all(&mut cluster, &reference.program("3.7", "etcd"));
+    for _ in 0..20 {
+        cluster.put_with_retry(1, "written-by-go").await;
+    }
+    cluster.assert_consistent().await;
+
+    switch_all(&mut cluster, &oxetcd_binary());
+    for n in 0..3 {
+        expect_log(cluster.server(n), "learned the lineage of the cluster");
+
+        let launch = cluster.launch(n).clone();
+        cluster.wait_until("the member reports it", async || lineage(&launch) != 0).await;
+        assert_eq!(lineage(&launch), original);
+    }
+
+    // As in Go etcd, only a new leader forgets how far the member had come.
+    cluster.ensure_leader(1).await;
+    wipe(&mut cluster, 0);
+    cluster.ensure_leader(2).await;
+    std::fs::rename(old_copy, data_dir).unwrap();
+    cluster.start(0);
+
+    assert_eq!(count_keys(&cluster, 0, "written-by-go").await, 1);
     cluster.assert_consistent().await;
 }
 

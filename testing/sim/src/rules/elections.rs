@@ -141,6 +141,7 @@ impl Node {
             applied: LogIndex(self.commit as u64),
             has_foreign_writer: false,
             continues_own_log: true,
+            has_recomputed_checksums: false,
             wal_lineage: Lineage::UNKNOWN,
             restored: None,
         };

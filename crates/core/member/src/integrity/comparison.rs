@@ -166,8 +166,9 @@ fn admit_peer(
     !relation.is_different()
 }
 
-/// Returns the lineage of a peer that has the same state. In a cluster that Go etcd has created,
-/// no member has one, and the member with the lowest ID returns a new random one.
+/// Returns the lineage of a peer that has the same state. In a cluster that comes from Go etcd, no
+/// member has one. The member with the lowest ID then returns the one that the cluster had before,
+/// or else a new random one.
 fn find_lineage(cx: Context, own: &MemberStatus, peers: &[&MemberStatus]) -> Option<Lineage> {
     // The digests do not cover membership, so two clusters without any data have equal ones.
     let agrees = |peer: &&&MemberStatus| {
@@ -188,10 +189,15 @@ fn find_lineage(cx: Context, own: &MemberStatus, peers: &[&MemberStatus]) -> Opt
     let all_have_none = peers.len() + 1 == members.len() && peers.iter().all(has_none);
     let is_lowest = members.keys().next() == Some(&cx.member_id);
     let has_majority = agreeing.len() + 1 > members.len() / 2;
-    if all_have_none && is_lowest && has_majority && own.leader != MemberId::NONE {
-        return Some(Lineage::from_random(cx.config.seed));
+    let may_choose = all_have_none && is_lowest && has_majority && own.leader != MemberId::NONE;
+    if !may_choose {
+        return None;
     }
-    None
+
+    let statuses = [own].into_iter().chain(peers.iter().copied());
+    let mut former = statuses.map(|member| member.provenance.history.former_lineage);
+    let known = former.find(|lineage| lineage.is_complete());
+    Some(known.unwrap_or_else(|| Lineage::from_random(cx.config.seed)))
 }
 
 /// Logs the peers with which this member has a dispute.

@@ -78,6 +78,7 @@ struct ProvenanceFileV1 {
     version: u32,
     identity: Identity,
     lineage: Lineage,
+    former_lineage: Lineage,
     term_starts: Vec<TermStartV1>,
     members: BTreeMap<MemberId, Vec<String>>,
     copied_at: LogIndex,
@@ -107,6 +108,7 @@ pub fn encode_provenance(provenance: &Provenance) -> Vec<u8> {
         version: VERSION,
         identity: provenance.identity,
         lineage: provenance.history.lineage,
+        former_lineage: provenance.history.former_lineage,
         term_starts: encode_term_starts(&provenance.history),
         members: provenance.members.clone(),
         copied_at,
@@ -129,13 +131,13 @@ pub fn encode_provenance(provenance: &Provenance) -> Vec<u8> {
 pub fn decode_provenance(bytes: &[u8]) -> Result<Provenance, FormatError> {
     let json = without_checksum(bytes).ok_or(FormatError::Damaged)?;
     let file: ProvenanceFileV1 = parse(json.as_bytes())?;
-    let ProvenanceFileV1 { copied_at, vetted, disputed, .. } = file;
+    let ProvenanceFileV1 { former_lineage, forced_at, copied_at, vetted, disputed, .. } = file;
     let history = decode_history(file.lineage, &file.term_starts);
 
     Ok(Provenance {
         identity: file.identity,
         members: file.members,
-        history: History { forced_at: file.forced_at, ..history },
+        history: History { former_lineage, forced_at, ..history },
         evidence: Evidence { copied_at, vetted, disputed },
         floor: Floor::at(file.vote_floor),
         fence: file.fence,
@@ -164,6 +166,7 @@ struct PeerProvenanceV1 {
     version: u32,
     identity: Identity,
     lineage: Lineage,
+    former_lineage: Lineage,
     term_starts: Vec<TermStartV1>,
     members: BTreeMap<MemberId, Vec<String>>,
     copied_at: LogIndex,
@@ -180,6 +183,7 @@ impl PeerProvenanceV1 {
             version: VERSION,
             identity: provenance.identity,
             lineage: provenance.history.lineage,
+            former_lineage: provenance.history.former_lineage,
             term_starts: encode_term_starts(&provenance.history),
             members: provenance.members.clone(),
             copied_at,
@@ -190,12 +194,13 @@ impl PeerProvenanceV1 {
     }
 
     fn into_provenance(self) -> Provenance {
-        let PeerProvenanceV1 { copied_at, vetted, disputed, .. } = self;
+        let PeerProvenanceV1 { former_lineage, copied_at, vetted, disputed, .. } = self;
+        let history = decode_history(self.lineage, &self.term_starts);
 
         Provenance {
             identity: self.identity,
             members: self.members,
-            history: decode_history(self.lineage, &self.term_starts),
+            history: History { former_lineage, ..history },
             evidence: Evidence { copied_at, vetted, disputed },
             floor: Floor::at(self.vote_floor),
             ..Provenance::default()

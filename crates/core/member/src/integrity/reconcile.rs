@@ -26,8 +26,9 @@ pub struct DataFiles<'a> {
     pub has_foreign_writer: bool,
     /// Whether the log still has the last entry that oxetcd has synced.
     pub continues_own_log: bool,
-    /// The lineage that the WAL directory names, if an operator may have put it back together with
-    /// the backend. Otherwise it is unknown.
+    /// Whether the page checksums were missing, or did not match the backend.
+    pub has_recomputed_checksums: bool,
+    /// The lineage that the WAL directory names, which Go etcd does not update.
     pub wal_lineage: Lineage,
     /// The lineage of the backend, if the files are as a restore leaves them.
     pub restored: Option<Lineage>,
@@ -61,6 +62,7 @@ impl<'a> DataFiles<'a> {
             applied,
             has_foreign_writer: false,
             continues_own_log: true,
+            has_recomputed_checksums: false,
             wal_lineage: Lineage::UNKNOWN,
             restored: None,
         }
@@ -80,6 +82,7 @@ impl<'a> DataFiles<'a> {
         }
 
         let mut provenance = self.put_back_provenance().unwrap_or_else(|| self.new_provenance());
+        provenance.history.former_lineage = self.wal_lineage;
 
         // The latest repair has a second copy of the vote floor.
         let latest = repair::kept_files(disk, layout)?.pop();
@@ -151,13 +154,26 @@ impl<'a> DataFiles<'a> {
             tracing::info!(
                 "nothing links the log to the stored lineage; learning the lineage again"
             );
+
+            // A restore leaves a new WAL directory, which names no lineage.
+            let History { lineage, former_lineage, .. } = provenance.history;
             provenance.history = History::default();
+            provenance.history.former_lineage = match lineage {
+                Lineage::UNKNOWN => former_lineage,
+                _ => self.wal_lineage,
+            };
         }
     }
 
-    /// Returns a new provenance with the WAL's lineage, if that is known.
+    /// Returns a new provenance with the WAL's lineage, if an operator may have put back the WAL
+    /// together with the backend.
     fn put_back_provenance(&self) -> Option<Provenance> {
-        let is_known = self.restored.is_none() && self.wal_lineage.is_complete();
+        // The WAL's lineage says nothing about a backend that has stayed with the side files, or
+        // about a log that Go etcd has since taken over.
+        let is_taken_over = self.has_foreign_writer && !self.continues_own_log;
+        let may_be_put_back = self.has_recomputed_checksums && !is_taken_over;
+
+        let is_known = may_be_put_back && self.restored.is_none() && self.wal_lineage.is_complete();
         let history = History::new(self.wal_lineage);
 
         is_known.then(|| Provenance { history, ..self.new_provenance() })
@@ -197,6 +213,7 @@ mod tests {
             applied: position.index,
             has_foreign_writer: true,
             continues_own_log: true,
+            has_recomputed_checksums: true,
             wal_lineage: Lineage::UNKNOWN,
             restored: None,
         }
@@ -211,6 +228,21 @@ mod tests {
             DataFiles { continues_own_log: false, ..files(3, 90) }.reconcile(stored());
         assert_eq!(migrated.history, History::default());
         assert_eq!(migrated.evidence.disputed, stored().evidence.disputed);
+    }
+
+    #[test]
+    fn log_that_go_has_continued_remembers_its_former_lineage() {
+        let wal_lineage = stored().history.lineage;
+        let continued = DataFiles { continues_own_log: false, wal_lineage, ..files(3, 90) };
+
+        let (returned, _) = continued.reconcile(stored());
+        assert_eq!(returned.history.lineage, Lineage::UNKNOWN);
+        assert_eq!(returned.history.former_lineage, wal_lineage);
+
+        // The member goes back to Go etcd before its cluster has taken that lineage again.
+        let continued_again = DataFiles { continues_own_log: false, ..files(3, 200) };
+        let (returned_again, _) = continued_again.reconcile(returned);
+        assert_eq!(returned_again.history.former_lineage, wal_lineage);
     }
 
     #[test]

@@ -675,21 +675,13 @@ fn describe_data<'a>(
             || term_in_log(replay, position.index) == Some(position.term)
     };
 
-    let has_foreign_writer = store.has_foreign_writer(identity.member_id);
-    let continues_own_log = opening.last_synced()?.is_some_and(is_in_log);
-
-    // The WAL's lineage says nothing about a backend that has stayed with the side files, or about
-    // a log that Go etcd has since taken over.
-    let is_taken_over = has_foreign_writer && !continues_own_log;
-    let may_be_put_back = store.has_recomputed_checksums() && !is_taken_over;
-    let wal_lineage = if may_be_put_back { opening.lineage()? } else { Lineage::UNKNOWN };
-
     // An interrupted install will bring the backend to the raft snapshot.
     let applied = store.consistent_index().max(snapshot.index);
     Ok(DataFiles {
-        has_foreign_writer,
-        continues_own_log,
-        wal_lineage,
+        has_foreign_writer: store.has_foreign_writer(identity.member_id),
+        continues_own_log: opening.last_synced()?.is_some_and(is_in_log),
+        has_recomputed_checksums: store.has_recomputed_checksums(),
+        wal_lineage: opening.lineage()?,
         restored: is_newly_restored.then(|| store.origin()),
         ..DataFiles::new(identity, snapshot, replay, applied)
     })

@@ -85,6 +85,7 @@ fn provenance() -> Provenance {
     ];
     let mut history = History::new(Lineage::EMPTY);
     history.record_committed(Term(1), &log);
+    history.former_lineage = Lineage::from_random(0xfedc_ba98_7654_3210);
 
     let members = [
         (MemberId(2), vec!["https://10.0.0.2:2380".into(), "https://m2:2380".into()]),
