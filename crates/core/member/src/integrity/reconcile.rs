@@ -98,10 +98,13 @@ impl<'a> DataFiles<'a> {
     /// Returns as much of the stored `provenance` as holds for these files.
     pub fn reconcile(&self, mut provenance: Provenance) -> (Provenance, Fit) {
         // Files from before a restore keep their lineage, or raft would mix the two histories.
-        if let Some(put_back) = self.put_back_provenance()
-            && provenance.history.compare_lineage(put_back.history.lineage).is_different()
-        {
-            return (put_back, Fit::Other);
+        if let Some(put_back) = self.put_back_provenance() {
+            match provenance.history.compare_lineage(put_back.history.lineage) {
+                Relation::Different(_) => return (put_back, Fit::Other),
+                // The stored lineage is incomplete, as after a start that found no quorum.
+                Relation::Unknown => provenance.history.lineage = put_back.history.lineage,
+                Relation::Same => {}
+            }
         }
 
         let mut relation = match self.restored {

@@ -562,6 +562,34 @@ fn files_that_return_before_a_flush_keep_their_lineage() {
 }
 
 #[test]
+fn files_keep_their_lineage_in_a_directory_that_has_committed_no_request() {
+    // After a raft snapshot, the log no longer has the request that completes the lineage.
+    let copy = disk();
+    let mut config = config_with_side_files(&copy, false);
+    config.member.snapshot_count = 1;
+    let layout = config.layout();
+    let original = run_and_stop(config.clone());
+
+    let mut driver: Driver = Driver::boot(config).unwrap();
+    driver.advance(1000);
+    driver.finish_jobs();
+    driver.stop();
+    let snapshots = wal::valid_snapshots(&copy.shared(), &layout.wal).unwrap();
+    assert!(snapshots.iter().any(|snapshot| snapshot.term > Term(1)));
+
+    // The member is started on an empty directory by mistake, and finds no quorum.
+    let disk = disk();
+    let mistaken = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+    assert_eq!(mistaken.member.provenance().history.lineage, Lineage::EMPTY);
+    drop(mistaken);
+    crash(&disk);
+
+    put_back(&disk, &copy, &layout.snap);
+    put_back(&disk, &copy, &layout.wal);
+    assert_eq!(run_and_stop(config_with_side_files(&disk, false)), original);
+}
+
+#[test]
 fn forced_lineage_outlasts_the_watermark_of_the_old_one() {
     // `--unsafe-no-fsync` keeps no watermark.
     for sync_tag in [Some(1), None] {
