@@ -194,10 +194,12 @@ fn find_lineage(cx: Context, own: &MemberStatus, peers: &[&MemberStatus]) -> Opt
         return None;
     }
 
-    let statuses = [own].into_iter().chain(peers.iter().copied());
-    let mut former = statuses.map(|member| member.provenance.history.former_lineage);
-    let known = former.find(|lineage| lineage.is_complete());
-    Some(known.unwrap_or_else(|| Lineage::from_random(cx.config.seed)))
+    // A peer with other data may have kept its directory while the majority was restored.
+    let majority = [own].into_iter().chain(agreeing.into_iter().copied());
+    let former = majority
+        .map(|member| member.provenance.history.former_lineage)
+        .find(|lineage| lineage.is_complete());
+    Some(former.unwrap_or_else(|| Lineage::from_random(cx.config.seed)))
 }
 
 /// Logs the peers with which this member has a dispute.

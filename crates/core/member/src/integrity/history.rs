@@ -18,8 +18,8 @@ pub(super) const TERM_STARTS_MAX: usize = 64;
 pub struct History {
     pub lineage: Lineage,
     /// The lineage that the WAL directory named when `lineage` became unknown, as it does after a
-    /// long run of Go etcd. It proves nothing, because Go etcd may have received other data since.
-    /// A cluster in which no member has a lineage takes it again, so that earlier copies can join.
+    /// long run of Go etcd. The member cannot simply keep it, because Go etcd may have received a
+    /// database of another history. It is used only if no member of the cluster has a lineage.
     pub former_lineage: Lineage,
     /// The index at which `--force-new-cluster` began the lineage on this member, or 0.
     pub forced_at: LogIndex,

@@ -159,12 +159,8 @@ impl<'a> DataFiles<'a> {
             );
 
             // A restore leaves a new WAL directory, which names no lineage.
-            let History { lineage, former_lineage, .. } = provenance.history;
             provenance.history = History::default();
-            provenance.history.former_lineage = match lineage {
-                Lineage::UNKNOWN => former_lineage,
-                _ => self.wal_lineage,
-            };
+            provenance.history.former_lineage = self.wal_lineage;
         }
     }
 
@@ -234,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn log_that_go_has_continued_remembers_its_former_lineage() {
+    fn former_lineage_survives_a_run_of_go_but_not_a_restore() {
         let wal_lineage = stored().history.lineage;
         let continued = DataFiles { continues_own_log: false, wal_lineage, ..files(3, 90) };
 
@@ -242,10 +238,9 @@ mod tests {
         assert_eq!(returned.history.lineage, Lineage::UNKNOWN);
         assert_eq!(returned.history.former_lineage, wal_lineage);
 
-        // The member goes back to Go etcd before its cluster has taken that lineage again.
-        let continued_again = DataFiles { continues_own_log: false, ..files(3, 200) };
-        let (returned_again, _) = continued_again.reconcile(returned);
-        assert_eq!(returned_again.history.former_lineage, wal_lineage);
+        let restored_by_go = DataFiles { continues_own_log: false, ..files(3, 200) };
+        let (restored, _) = restored_by_go.reconcile(returned);
+        assert_eq!(restored.history, History::default());
     }
 
     #[test]
