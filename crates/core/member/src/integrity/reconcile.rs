@@ -81,7 +81,7 @@ impl<'a> DataFiles<'a> {
             return Ok(self.reconcile(stored));
         }
 
-        let mut provenance = self.put_back_provenance().unwrap_or_else(|| self.new_provenance());
+        let mut provenance = self.new_provenance(self.put_back_lineage());
         provenance.history.former_lineage = self.wal_lineage;
 
         // The latest repair has a second copy of the vote floor.
@@ -98,14 +98,8 @@ impl<'a> DataFiles<'a> {
     /// Returns as much of the stored `provenance` as holds for these files.
     pub fn reconcile(&self, mut provenance: Provenance) -> (Provenance, Fit) {
         // Files from before a restore keep their lineage, or raft would mix the two histories.
-        if let Some(put_back) = self.put_back_provenance() {
-            match provenance.history.compare_lineage(put_back.history.lineage) {
-                Relation::Different(_) => return (put_back, Fit::Other),
-                // The stored lineage is incomplete, as after a start that found no quorum.
-                Relation::Unknown => provenance.history.lineage = put_back.history.lineage,
-                Relation::Same => {}
-            }
-        }
+        let put_back = self.put_back_lineage();
+        let by_lineage = provenance.history.compare_lineage(put_back);
 
         let mut relation = match self.restored {
             Some(origin) => provenance.history.compare_lineage(origin),
@@ -117,8 +111,17 @@ impl<'a> DataFiles<'a> {
 
         let end = self.last.index.max(self.applied);
         let predates_lineage = end < provenance.history.forced_at;
-        if provenance.identity != self.identity || relation.is_different() || predates_lineage {
-            return (self.new_provenance(), Fit::Other);
+        let is_other_history =
+            by_lineage.is_different() || relation.is_different() || predates_lineage;
+        if provenance.identity != self.identity || is_other_history {
+            // If the WAL directory names the stored lineage, the files have disproved that too.
+            let lineage = if by_lineage == Relation::Same { Lineage::UNKNOWN } else { put_back };
+            return (self.new_provenance(lineage), Fit::Other);
+        }
+
+        // A start that found no quorum has stored half a lineage, or none.
+        if by_lineage == Relation::Unknown && put_back.is_complete() {
+            provenance.history.lineage = put_back;
         }
 
         // A log that was rolled back will reuse the indexes after its end.
@@ -164,26 +167,27 @@ impl<'a> DataFiles<'a> {
         }
     }
 
-    /// Returns a new provenance with the WAL's lineage, if an operator may have put back the WAL
-    /// together with the backend.
-    fn put_back_provenance(&self) -> Option<Provenance> {
-        // The WAL's lineage says nothing about a backend that has stayed with the side files, or
-        // about a log that Go etcd has since taken over.
+    /// Returns the WAL's lineage if an operator may have put back the WAL together with the
+    /// backend, and otherwise [`Lineage::UNKNOWN`].
+    fn put_back_lineage(&self) -> Lineage {
+        // Checksums that match show that the backend has stayed with the side files. The WAL's
+        // lineage says nothing about such a backend, or about a log that Go etcd has taken over.
         let is_taken_over = self.has_foreign_writer && !self.continues_own_log;
         let may_be_put_back = self.has_recomputed_checksums && !is_taken_over;
 
         let is_known = may_be_put_back && self.restored.is_none() && self.wal_lineage.is_complete();
-        let history = History::new(self.wal_lineage);
-
-        is_known.then(|| Provenance { history, ..self.new_provenance() })
+        if is_known { self.wal_lineage } else { Lineage::UNKNOWN }
     }
 
-    /// Returns the provenance that follows from etcd's files alone.
-    fn new_provenance(&self) -> Provenance {
-        match self.restored {
-            Some(origin) => Provenance::new(self.identity, origin),
-            None => Provenance::unknown(self.identity, self.applied),
+    /// Returns the provenance that follows from etcd's files alone. Unless they are newly restored,
+    /// it has `lineage`.
+    fn new_provenance(&self, lineage: Lineage) -> Provenance {
+        if let Some(origin) = self.restored {
+            return Provenance::new(self.identity, origin);
         }
+
+        let history = History::new(lineage);
+        Provenance { history, ..Provenance::unknown(self.identity, self.applied) }
     }
 }
 
@@ -268,6 +272,16 @@ mod tests {
         let put_back = DataFiles { wal_lineage, ..files(3, 90) };
 
         let (provenance, fit) = put_back.reconcile(stored());
+        assert_eq!((provenance.history, fit), (History::new(wal_lineage), Fit::Other));
+    }
+
+    #[test]
+    fn log_keeps_its_lineage_beside_the_provenance_of_another_member() {
+        let wal_lineage = Lineage::EMPTY.with_branch(7);
+        let other_member = Identity { member_id: MemberId(9), ..Identity::default() };
+        let mistaken_start = Provenance::new(other_member, Lineage::EMPTY);
+
+        let (provenance, fit) = DataFiles { wal_lineage, ..files(3, 90) }.reconcile(mistaken_start);
         assert_eq!((provenance.history, fit), (History::new(wal_lineage), Fit::Other));
     }
 

@@ -563,13 +563,13 @@ fn files_that_return_before_a_flush_keep_their_lineage() {
 
 #[test]
 fn files_keep_their_lineage_in_a_directory_that_has_committed_no_request() {
-    // After a raft snapshot, the log no longer has the request that completes the lineage.
     let copy = disk();
     let mut config = config_with_side_files(&copy, false);
     config.member.snapshot_count = 1;
     let layout = config.layout();
     let original = run_and_stop(config.clone());
 
+    // After a raft snapshot, the log no longer has the request that completes the lineage.
     let mut driver: Driver = Driver::boot(config).unwrap();
     driver.advance(1000);
     driver.finish_jobs();
