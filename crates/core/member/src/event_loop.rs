@@ -8,6 +8,7 @@ use crate::consensus::peers::PeerMessage;
 use crate::context::context;
 use crate::lifecycle::phase::Phase;
 use crate::repair::Order;
+use crate::requests::call::Body;
 use crate::status::{DatabaseRequest, PeerStatus};
 use crate::{
     ApplyDone, ApplyJob, Call, Fatal, FlushDone, FlushJob, ForwardAttempt, LogReadDone, LogReadJob,
@@ -34,7 +35,8 @@ pub enum Input<T> {
     /// The database snapshot for peer `to` was delivered, or its transfer failed.
     SnapshotStatus { to: MemberId, arrived: bool },
     /// The time at which each connected peer became active, by member ID. The runtime must supply
-    /// this input once per tick.
+    /// this input once per tick, and before each input that
+    /// [depends on it](Input::depends_on_active_peers).
     ActivePeers(BTreeMap<MemberId, u64>),
     /// The state of unfinished I/O. The runtime must supply this input once per tick.
     Io(crate::IoProgress),
@@ -66,6 +68,20 @@ impl<T> Input<T> {
     /// Validates a peer's message on the calling thread. See [`PeerMessage::new`].
     pub fn raft(message: Message) -> Input<T> {
         Input::Raft(Box::new(PeerMessage::new(message)))
+    }
+
+    /// Returns whether the outcome depends on which peers are connected at this very moment.
+    ///
+    /// An operator may remove a member right after stopping it, which is safe only because it is
+    /// down. A leader that shuts down hands over to the voter that has been connected longest.
+    pub fn depends_on_active_peers(&self) -> bool {
+        match self {
+            Input::Call(Call { body: Body::Request(request), .. }) => {
+                matches!(request, Request::MemberAdd(_) | Request::MemberRemove(_))
+            }
+            Input::Recovery { .. } | Input::Shutdown => true,
+            _ => false,
+        }
     }
 }
 

@@ -314,12 +314,10 @@ impl Core {
 
         for message in self.inbox.try_iter().take(BATCH_MAX) {
             match message {
-                Message::Input(Input::Shutdown) => {
-                    // Refresh the connected peers first, because a leader that shuts down transfers
-                    // leadership to the voter that has been connected longest.
+                Message::Input(input) if input.depends_on_active_peers() => {
                     let active = self.peers.active_since_ms(now);
                     self.member.handle(now, Input::ActivePeers(active))?;
-                    self.member.handle(now, Input::Shutdown)?;
+                    self.member.handle(now, input)?;
                 }
                 Message::Input(input) => self.member.handle(now, input)?,
                 Message::Applied(done, took) => {

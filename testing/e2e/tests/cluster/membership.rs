@@ -1,7 +1,8 @@
 //! `--join`, `etcdctl member replace`, and the membership changes of `--autopilot`.
 
 use crate::tools::{
-    ToolOutput, our_etcdctl, our_etcdutl, retry_on_election, run_tool, split_args, wait_until,
+    ToolOutput, our_etcdctl, our_etcdutl, retry_member_add, retry_on_election, run_tool,
+    split_args, wait_until,
 };
 use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::{self, CLUSTER_TIMEOUT, Cluster, TestCluster};
@@ -135,6 +136,34 @@ fn members_join_concurrently_and_only_once() {
 fn members_join_a_go_cluster() {
     let Some(go) = go_etcd("3.7") else { return };
     check_join(&go);
+}
+
+#[tokio::test]
+async fn member_add_notices_a_peer_that_has_died_since_the_last_tick() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::for_cluster("just-died");
+    // Long ticks make it likely that the request arrives before the next one.
+    let flags = ["--heartbeat-interval=500", "--election-timeout=2500"];
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &flags);
+    let leader = cluster.leader().await;
+    let add = |arguments: &str| {
+        let peer_url = format!("http://127.0.0.1:{}", free_port());
+        let timeouts = "--dial-timeout=30s --command-timeout=30s";
+        format!("{timeouts} member add {arguments} --peer-urls={peer_url}")
+    };
+
+    // Wait until all peers count as healthy. A learner shows that without changing the quorum.
+    let add_learner = add("learner --learner");
+    retry_member_add(|| try_etcdctl(cluster.server(leader), &add_learner));
+
+    let follower = cluster.take_server((leader + 1) % 3);
+    let disconnects = || cluster.server(leader).log().matches("peer became inactive").count();
+    let before = disconnects();
+    follower.kill();
+    wait_until("the leader loses the connection", || (disconnects() > before).then_some(()));
+
+    let output = try_etcdctl(cluster.server(leader), &add("voter"));
+    assert!(output.err.contains("unhealthy cluster"), "{output:?}");
 }
 
 #[test]
