@@ -18,6 +18,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 const FOREIGN: &str = "has a different history";
+const BOOTSTRAPPED: &str = "has already been bootstrapped";
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,6 +44,8 @@ struct Site {
     acknowledged: Keys,
     /// Whether a member has ever ignored a peer of another history.
     had_two_histories: bool,
+    /// Whether a wiped member has exited after the last step, because its peers still list it.
+    has_refused_bootstrap: bool,
     /// How long a write waits for the cluster. It is long until the operator changes some data.
     write_timeout: Duration,
     dir: TempDir,
@@ -78,6 +81,7 @@ impl Site {
             subject,
             acknowledged: Keys::new(),
             had_two_histories: false,
+            has_refused_bootstrap: false,
             write_timeout: LONG_WAIT,
             dir,
         };
@@ -251,6 +255,7 @@ impl Site {
                     && started.elapsed() > RESTART_DELAY
                     && server.has_exited()
                 {
+                    self.has_refused_bootstrap |= server.log().contains(BOOTSTRAPPED);
                     self.start(n);
                 }
             }
@@ -308,6 +313,7 @@ impl Site {
 
     /// Returns all keys, if the members become equal and survive the loss of their leader.
     async fn outcome(&mut self, timeout: Duration) -> Option<Keys> {
+        self.has_refused_bootstrap = false;
         let keys = self.converge(timeout).await?;
         if self.started().len() < ALL.len() {
             return Some(keys);
@@ -345,6 +351,14 @@ async fn run_on_go(flags: &[&str], steps: &[Step]) -> Option<Keys> {
     go.outcome(SHORT_WAIT).await.map(|kept| &kept & &go.acknowledged)
 }
 
+/// Returns whether a wiped member of Go etcd refuses to bootstrap in another run of `steps`.
+///
+/// Go etcd skips that check if no peer responds within a second, which happens on a busy machine.
+async fn go_refuses_too(flags: &[&str], steps: &[Step]) -> bool {
+    let mut go = Site::after(Implementation::Go, flags, steps).await;
+    go.outcome(SHORT_WAIT).await.is_none() && go.has_refused_bootstrap
+}
+
 /// Runs the procedure of `seed` on both servers. Returns how it has ended.
 async fn compare(seed: u64) -> Result<&'static str, String> {
     let mut rng = Rng::new(seed);
@@ -371,6 +385,9 @@ async fn compare(seed: u64) -> Result<&'static str, String> {
         }
         (Some(_), None) if may_fork && site.has_conflicting_data() => {
             Ok("members hold conflicting writes")
+        }
+        (Some(_), None) if site.has_refused_bootstrap && go_refuses_too(&flags, &steps).await => {
+            Ok("Go etcd recovers only by chance")
         }
         (Some(_), None) => failure("only Go etcd recovers"),
         (Some(required), Some(kept)) => {
