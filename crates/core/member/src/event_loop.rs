@@ -331,12 +331,7 @@ impl<T: Responder> Member<T> {
 
     /// Fails the requests that could not be forwarded to the leader before their deadline.
     fn expire_forwards(&mut self) {
-        let error = if self.leader() == MemberId::NONE {
-            api::Error::NoLeader
-        } else {
-            api::Error::Timeout
-        };
-
+        let error = self.leader_timeout_error();
         for responder in self.forwarder.expire(self.now_ms) {
             self.reply(responder, Err(error.clone()));
         }

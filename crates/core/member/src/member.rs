@@ -311,8 +311,21 @@ impl<T> Member<T> {
                 "timed out waiting for read index response (local node might have slow network)"
             );
         }
-        for responder in timed_out {
-            self.reply(responder, Err(api::Error::Timeout));
+        for read in timed_out {
+            let error = match read.request {
+                // These arrived while this member was the leader, and it may have stepped down.
+                Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) => {
+                    self.leader_timeout_error()
+                }
+                _ => api::Error::Timeout,
+            };
+            self.reply(read.responder, Err(error));
         }
+    }
+
+    /// Returns the error for a request that only the leader can serve, once its deadline has passed
+    /// (etcd `waitLeader`).
+    pub(crate) fn leader_timeout_error(&self) -> api::Error {
+        if self.leader() == MemberId::NONE { api::Error::NoLeader } else { api::Error::Timeout }
     }
 }

@@ -125,7 +125,7 @@ impl<T> Member<T> {
 
         let mut waiting: Vec<T> = self.backpressure.drain().map(|call| call.responder).collect();
         waiting.extend(self.proposals.drain().into_iter().filter_map(Waiter::into_responder));
-        waiting.extend(self.reads.remove_if(|_| true));
+        waiting.extend(self.reads.remove_if(|_| true).into_iter().map(|read| read.responder));
         waiting.extend(self.forwarder.expire(u64::MAX));
         waiting.extend(self.leases.drain());
         waiting.extend(self.compaction.drain());

@@ -131,15 +131,17 @@ impl<T> ReadIndexQueue<T> {
         ready
     }
 
-    /// Removes the reads that satisfy `predicate`, in any stage, and returns their responders.
-    pub fn remove_if(&mut self, predicate: impl Fn(&PendingRead<T>) -> bool) -> Vec<T> {
+    /// Removes and returns the reads that satisfy `predicate`, in any stage.
+    pub fn remove_if(
+        &mut self,
+        predicate: impl Fn(&PendingRead<T>) -> bool,
+    ) -> Vec<PendingRead<T>> {
         let inflight = self.inflight.iter_mut().map(|batch| &mut batch.reads);
         let confirmed = self.confirmed.iter_mut().map(|(_, reads)| reads);
 
         let mut removed = Vec::new();
         for reads in inflight.chain(confirmed).chain([&mut self.waiting]) {
-            let matching = reads.extract_if(.., |read| predicate(read));
-            removed.extend(matching.map(|read| read.responder));
+            removed.extend(reads.extract_if(.., |read| predicate(read)));
         }
 
         self.drop_empty_batches();

@@ -174,22 +174,26 @@ fn dropped_conf_change_does_not_extend_leases() {
     );
 }
 
-/// An isolated leader must not grant a TTL that its successor does not know about (etcd
-/// `ensureLeadership`).
+/// An isolated leader must not grant or report a TTL that its successor does not know about (etcd
+/// `ensureLeadership`). It has stepped down by the deadline, so its error is that of a follower.
 #[test]
-fn leader_without_quorum_does_not_renew_leases() {
+fn leader_without_quorum_does_not_serve_lease_requests() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 7 });
     assert!(cluster.call(leader, grant).is_ok());
 
     cluster.isolated.insert(leader);
-    let request_id =
-        cluster.submit(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
-    assert!(!cluster.responses.contains_key(&request_id), "{:?}", cluster.responses[&request_id]);
+    let requests = [
+        Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }),
+        Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 7, keys: false }),
+    ];
+    let request_ids = requests.map(|request| cluster.submit(leader, request));
 
     cluster.advance(8000);
-    assert_eq!(cluster.responses.remove(&request_id), Some(Err(api::Error::Timeout)));
+    for request_id in request_ids {
+        assert_eq!(cluster.responses.remove(&request_id), Some(Err(api::Error::NoLeader)));
+    }
 }
 
 fn alice() -> Principal {
