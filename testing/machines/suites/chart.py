@@ -304,6 +304,8 @@ def install_bitnami(release, version, flags=""):
     release.helm(f"helm install etcd {FIXTURES}/bitnami --set '{values}' {flags}")
     release.connect(secret=None)
     members = release.voters(3)
+    for pod in ALL_PODS:
+        wait_until(f"{pod} to reach both peers", lambda: is_fully_connected(release, pod))
 
     for line in [
         f"user add root '--new-user-password={PASSWORD}'",
@@ -315,6 +317,18 @@ def install_bitnami(release, version, flags=""):
     ]:
         release.client.run(line)
     return members
+
+
+def is_fully_connected(release, pod):
+    """Returns whether a Go member has been connected to all its peers for five seconds.
+
+    A pod is ready sooner, while DNS may still hide one peer from it. Until then, Go etcd refuses to
+    change the membership. It checks that before it notices that a peer URL is taken.
+    """
+    endpoint = f"http://{release.address(pod)}:2379"
+    taken_url = release.client.wait_for("member list").split(", ")[3]
+    refusal = release.client.run(f"member add probe --peer-urls={taken_url}", False, endpoint)
+    return "already exists" in refusal.stderr
 
 
 def go_pods(release):
