@@ -112,5 +112,5 @@ pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
     if let Format::Simple = ctl.display.format {
         print_line(format!("lease {id:016x} expired or revoked."))?;
     }
-    Err(Exit::with(2, api::Error::LeaseNotFound.message()))
+    Err(Exit::with(2, "the lease does not exist, or no renewal was confirmed within its TTL"))
 }
