@@ -76,6 +76,9 @@ impl<T> Member<T> {
             self.update_leadership();
         }
 
+        // The attributes precede the requests that waited for a leader. A member that has answered
+        // one must not look to its peers as if it had never started.
+        self.publish_attributes_if_due();
         self.propose_revocations();
         self.submit_held();
 

@@ -39,7 +39,6 @@ pub struct Versions {
 
 /// What [`Versions`] wants the member to do.
 enum VersionTask {
-    PublishAttributes,
     FetchPeerVersions,
     SetClusterVersion(Version),
     EndDowngrade,
@@ -51,12 +50,6 @@ impl Versions {
         let mut tasks = Vec::new();
         if cx.raft.leader() == MemberId::NONE {
             return tasks;
-        }
-
-        if !self.published && cx.now_ms >= self.next_publish_ms {
-            // A proposal can be lost while the streams connect, and a duplicate is harmless.
-            self.next_publish_ms = cx.now_ms + cx.config.election_timeout_ms();
-            tasks.push(VersionTask::PublishAttributes);
         }
 
         if cx.is_leader() && cx.now_ms >= self.next_version_check_ms {
@@ -151,6 +144,7 @@ impl Versions {
 
 impl<T> Member<T> {
     pub(crate) fn tick_versions(&mut self) {
+        self.publish_attributes_if_due();
         for task in self.versions.tick(context!(self)) {
             self.run_version_task(task);
         }
@@ -165,7 +159,6 @@ impl<T> Member<T> {
 
     fn run_version_task(&mut self, task: VersionTask) {
         match task {
-            VersionTask::PublishAttributes => self.publish_attributes(),
             VersionTask::FetchPeerVersions => self.out.push(Output::FetchVersions),
             VersionTask::SetClusterVersion(version) => {
                 let request = membershippb::ClusterVersionSetRequest { ver: version.to_string() };
@@ -180,6 +173,16 @@ impl<T> Member<T> {
                     q.downgrade_info_set = Some(request)
                 });
             }
+        }
+    }
+
+    /// Proposes the attributes as soon as a leader is known, and again until they are applied.
+    pub(crate) fn publish_attributes_if_due(&mut self) {
+        let is_due = !self.versions.published && self.now_ms >= self.versions.next_publish_ms;
+        if is_due && self.raft.leader() != MemberId::NONE {
+            // A proposal can be lost while the streams connect, and a duplicate is harmless.
+            self.versions.next_publish_ms = self.now_ms + self.config.election_timeout_ms();
+            self.publish_attributes();
         }
     }
 

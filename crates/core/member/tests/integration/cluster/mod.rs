@@ -23,6 +23,20 @@ use member::{Input, Request, Response};
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// A member without client URLs counts as never started. If it then loses its data, it returns under
+/// its old ID instead of being replaced.
+#[test]
+fn members_publish_their_urls_before_they_answer_a_write() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let early_writes = [1, 2, 3].map(|id| cluster.submit(id, put("key")));
+
+    let leader = cluster.leader();
+    assert!(early_writes.iter().all(|id| cluster.responses[id].is_ok()));
+
+    let members = cluster.node(leader).member.applied().members();
+    assert!(members.iter().all(|member| !member.client_ur_ls.is_empty()), "{members:?}");
+}
+
 #[test]
 fn initial_members_elect_leader_and_converge() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
