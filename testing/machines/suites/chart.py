@@ -320,14 +320,17 @@ def install_bitnami(release, version, flags=""):
 
 
 def is_fully_connected(release, pod):
-    """Returns whether a Go member has been connected to all its peers for five seconds.
+    """Returns whether a Go member has been connected to all its peers for its `HealthInterval`.
 
-    A pod is ready sooner, while DNS may still hide one peer from it. Until then, Go etcd refuses to
-    change the membership. It checks that before it notices that a peer URL is taken.
+    A pod is ready sooner, while DNS may still hide one peer from it. The probe is a `member add`
+    that cannot succeed: Go etcd checks its connections first, and then finds the peer URL taken.
     """
     endpoint = f"http://{release.address(pod)}:2379"
-    taken_url = release.client.wait_for("member list").split(", ")[3]
-    refusal = release.client.run(f"member add probe --peer-urls={taken_url}", False, endpoint)
+    members = json.loads(release.client.wait_for("member list -w json"))["members"]
+    [taken_url] = members[0]["peerURLs"]
+
+    add = f"member add probe --peer-urls={taken_url}"
+    refusal = release.client.run(add, check=False, endpoint=endpoint)
     return "already exists" in refusal.stderr
 
 
