@@ -76,8 +76,8 @@ impl<T> Member<T> {
             self.update_leadership();
         }
 
-        // The attributes precede the requests that waited for a leader. A member that has answered
-        // one must not look to its peers as if it had never started.
+        // Propose the attributes ahead of the requests that waited for a leader. Otherwise this
+        // member would answer them while it still looks to its peers as if it had never started.
         self.publish_attributes_if_due();
         self.propose_revocations();
         self.submit_held();

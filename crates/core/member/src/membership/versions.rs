@@ -144,6 +144,7 @@ impl Versions {
 
 impl<T> Member<T> {
     pub(crate) fn tick_versions(&mut self) {
+        // A new leader proposes its attributes before the cluster version.
         self.publish_attributes_if_due();
         for task in self.versions.tick(context!(self)) {
             self.run_version_task(task);

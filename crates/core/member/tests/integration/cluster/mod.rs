@@ -23,10 +23,10 @@ use member::{Input, Request, Response};
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A member without client URLs counts as never started. If it then loses its data, it returns under
-/// its old ID instead of being replaced.
+/// A member without client URLs counts as never started. If it then loses its data, it returns
+/// under its old ID instead of being replaced.
 #[test]
-fn members_publish_their_urls_before_they_answer_a_write() {
+fn members_publish_their_urls_as_soon_as_a_leader_is_elected() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let early_writes = [1, 2, 3].map(|id| cluster.submit(id, put("key")));
 
