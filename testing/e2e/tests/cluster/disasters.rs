@@ -364,13 +364,15 @@ async fn copy_from_before_a_run_of_go_catches_up() {
     let Some(reference) = Reference::find() else { return };
     let dir = TempDir::for_cluster("round-trip");
     let mut cluster = start(&dir, &["--snapshot-count=5"]).await;
-    let original = lineage(cluster.launch(0));
 
     let data_dir = cluster.launch(0).data_dir.clone();
     let old_copy = dir.join("old-copy");
     cluster.stop(0);
     stdout_of(Command::new("cp").arg("-a").args([&data_dir, &old_copy]));
     cluster.start(0);
+
+    // The status is cached, so before the restart it may predate the cluster's first request.
+    let original = lineage(cluster.launch(0));
 
     // Go's raft snapshots leave no entry that would link the logs to the stored lineage.
     switch_all(&mut cluster, &reference.program("3.7", "etcd"));
