@@ -310,6 +310,11 @@ impl Shadow<'_> {
 
         let interruption = match self.advance(run, follower) {
             Ok(is_behind) => return Ok(is_behind),
+            // The member may have been restored between its last status and the differing response.
+            Err(Interruption::Difference(difference)) => match self.check_history(run) {
+                Ok(()) => Interruption::Difference(difference),
+                Err(gap) => Interruption::Gap(gap),
+            },
             Err(interruption) => interruption,
         };
 
@@ -334,6 +339,14 @@ impl Shadow<'_> {
         self.report.position.compared = run.compared();
         *state = State::Waiting(resume_index);
         Ok(false)
+    }
+
+    /// Fails if the member's present status shows another history than the one that `run` follows.
+    fn check_history(&self, run: &Run) -> Result<(), Gap> {
+        let request = observer::status(&self.link.client, self.member);
+        let Ok(status) = self.link.runtime.block_on(request) else { return Ok(()) };
+
+        run.check_commit(observer::commit_index(&status))
     }
 
     /// Reports a gap after entry `applied`. Returns the index that the next snapshot file needs.
