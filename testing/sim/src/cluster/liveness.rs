@@ -20,6 +20,8 @@ const MINUTE_S: u64 = 60;
 const PROBE_TTL_S: i64 = 5000;
 /// Time within which the cluster must converge after faults end.
 const CONVERGE_TIMEOUT_US: u64 = 90 * SECOND_US;
+/// Longest pause in the shrinking of the backend files that still counts as progress.
+const SHRINK_PAUSE_US: u64 = 10 * SECOND_US;
 /// Time within which a member must accept writes again after its full disk is freed.
 const FULL_DISK_RECOVERY_US: u64 = 10 * SECOND_US;
 /// Number of past revisions at which members' hashes are checked.
@@ -161,9 +163,13 @@ impl World {
     }
 
     /// Runs until every voter and replica has served a write and a read and all members have
-    /// applied the same index. Fails after `until_us`.
+    /// applied the same index. Fails after `until_us`, unless backend files are still shrinking:
+    /// with slow jobs, the small steps of a reclaim pass can take minutes.
     fn converge(&mut self, until_us: u64) -> Result<(), String> {
         let begin_us = self.queue.now_us();
+        let mut previous_bytes = 0;
+        let mut shrunk_us = begin_us;
+
         loop {
             let next = self.queue.now_us() + SECOND_US;
             self.run_until(next)?;
@@ -181,10 +187,26 @@ impl World {
                 return Ok(());
             }
 
-            if self.queue.now_us() > until_us {
+            let now_us = self.queue.now_us();
+            let is_late = now_us > until_us;
+            let bytes = self.backend_bytes();
+            if bytes < previous_bytes {
+                shrunk_us = now_us;
+            }
+            // After the deadline only a new minimum counts, so that the wait ends.
+            previous_bytes = if is_late { previous_bytes.min(bytes) } else { bytes };
+
+            let is_shrinking = is_probed && now_us <= shrunk_us + SHRINK_PAUSE_US;
+            if is_late && !is_shrinking {
                 return Err(self.describe_stall());
             }
         }
+    }
+
+    /// Returns the total length of the running members' backend files.
+    fn backend_bytes(&self) -> u64 {
+        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
+        processes.map(|process| process.member.applied().file_len()).sum()
     }
 
     /// Sends the current round of probes to every voter and replica, repeating a round until all
