@@ -252,7 +252,12 @@ impl Core {
         }
 
         let sync = || as_wal_writer(|| wal.submit(tasks));
-        watchdog::pause(|| standby.cover(core, sync))
+        let done = watchdog::pause(|| standby.cover(core, sync))?;
+
+        // A member that has lost its last peer keeps its WAL thread. Without a pipeline, the next
+        // flush and the next batch wait for the result of every task, even of a `WalTask::Commit`.
+        wal.wake_thread();
+        Ok(done)
     }
 
     /// Stops the transport, flushes the backend, closes the WAL and fails the pending requests.

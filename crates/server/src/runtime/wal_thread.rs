@@ -1,5 +1,5 @@
-//! Runs the WAL writer on its own thread if the member [is pipelined], and otherwise on the core
-//! thread.
+//! Runs the WAL writer on the core thread until the member [is pipelined], and after that on its
+//! own thread.
 //!
 //! [is pipelined]: member::Member::is_pipelined
 
@@ -78,6 +78,13 @@ impl WalHandle {
     /// Returns the queue of the writer's thread, if it has one.
     pub fn queue(&self) -> Option<WalQueue> {
         self.thread.as_ref().map(|thread| thread.tasks.clone())
+    }
+
+    /// Makes the writer's thread, if it has one, execute even the tasks that could wait.
+    pub fn wake_thread(&self) {
+        if let Some(thread) = &self.thread {
+            thread.tasks.0.wake();
+        }
     }
 
     /// Submits WAL tasks in order. An inline writer returns the sync result; a writer thread sends

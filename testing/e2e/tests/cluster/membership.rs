@@ -14,6 +14,7 @@ use oxetcd_e2e::{http, scrape};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 const READY: &str = "ready to serve client requests";
 const ROOT: &str = "--user=root:pw";
@@ -359,4 +360,25 @@ fn peer_url_mismatch_is_logged_with_its_fix() {
     assert_eq!(run_tool(&our_etcdutl(), dir.path(), &[], &args, b"").code, Some(0));
     let restored = cluster::plan(&oxetcd_binary(), dir.path(), 3)[1].start();
     expect_log(&restored, "as happens after a restore without --name");
+}
+
+/// With two CPUs, a member is pipelined only while it has peers, but it keeps its WAL thread.
+#[test]
+fn member_that_lost_its_last_peer_flushes_between_ticks() {
+    let dir = TempDir::for_cluster("alone-again");
+    let flags = ["--snapshot-count=10", "--heartbeat-interval=10000", "--election-timeout=50000"];
+    let mut launch = named(&dir, "m1").with_flags(&flags);
+    launch.env.insert("GOMAXPROCS".into(), "2".into());
+    let server = launch.start();
+
+    let added = etcdctl(&server, "member add m2 --learner --peer-urls=http://127.0.0.1:1");
+    let id = added.split_whitespace().nth(1).expect("no member ID");
+    etcdctl(&server, &format!("member remove {id}"));
+
+    // The startup wrote four entries, so the fifth put is entry 11. The next tick is 10 s away.
+    for _ in 0..5 {
+        etcdctl(&server, "put k v");
+    }
+    let has_flushed = server.wait_for_log("triggering snapshot", Duration::from_secs(5));
+    assert!(has_flushed, "{}", server.log());
 }
