@@ -556,18 +556,21 @@ fn a_keepalive_times_out_while_the_core_is_blocked() {
         .id;
 
     member.arm("raftBeforeSave", "sleep(\"1h\")");
-    let result = wait(async {
+    let keep_alive = || async {
         let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
         open::<_, pb::LeaseKeepAliveResponse>(&channel, "Lease/LeaseKeepAlive", request)
             .await?
             .message()
             .await
-    });
+    };
 
-    assert_eq!(
-        result.expect_err("the core cannot renew").message(),
-        "etcdserver: request timed out"
-    );
+    let first = wait(keep_alive()).expect_err("the core cannot renew");
+    assert_eq!(first.message(), "etcdserver: request timed out");
+
+    // A client that returns to this member must not lose another request timeout of 5.2 seconds.
+    let second = wait(async { tokio::time::timeout(Duration::from_secs(5), keep_alive()).await });
+    let second = second.expect("the keepalive waited for a core that is known to be stuck");
+    assert_eq!(second.expect_err("the core cannot renew").message(), first.message());
 }
 
 #[test]

@@ -33,13 +33,13 @@ use std::time::Duration;
 use store::Cost;
 use store::auth::AccessType;
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 /// Extra time beyond the request timeout that a network thread waits for a keepalive or a probe. It
 /// lets the core thread's more specific error arrive before the network thread's generic timeout.
 const DEADLINE_GRACE: Duration = Duration::from_secs(1);
 
-/// Interval at which a waiting probe or an overdue request checks for a stall.
+/// Interval at which a waiting probe or keepalive, or an overdue request, checks for a stall.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum time that a write waits for its prefetch. It leaves most of the 5 s that clients usually
@@ -257,11 +257,22 @@ impl Handler {
             self.admit(caller, responder, request);
         }
 
+        renewed.or_fail(self.keep_alive_timeout())
+    }
+
+    /// Ends a keepalive as soon as the core thread is known to be stuck, or else at the deadline.
+    /// A client may pick this member again, and few leases outlive two request timeouts.
+    fn keep_alive_timeout(&self) -> impl Future<Output = api::Error> + use<> {
+        let shared = self.shared.clone();
         let deadline = self.deadline();
-        renewed.or_fail(async move {
-            sleep_until(deadline).await;
-            api::Error::Timeout
-        })
+        async move {
+            loop {
+                sleep(STALL_POLL_INTERVAL).await;
+                if shared.status.is_core_stuck() || Instant::now() >= deadline {
+                    return api::Error::Timeout;
+                }
+            }
+        }
     }
 
     /// Returns the time by which the core thread should have timed out a request that starts now.
