@@ -189,8 +189,10 @@ impl Core {
         self.step_on_other_thread(Some(&wal));
         self.shared.status.watchdog.detach();
 
-        // Wake the core thread if it would now sleep past its next timer or input.
-        let has_work = !self.is_running() || self.prepare_to_wait() < until_ms;
+        // Wake the core thread if it would now sleep past its next timer or input, or if this step
+        // has removed the last peer, after which only that thread can start the next flush.
+        let has_work =
+            !self.is_running() || !self.member.is_pipelined() || self.prepare_to_wait() < until_ms;
         if has_work || !self.inbox.is_empty() {
             self.idle = None;
             let _ = self.inbox_sender.send(Message::Wake);

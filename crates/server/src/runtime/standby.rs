@@ -1,8 +1,9 @@
 //! Runs the event loop while the core thread waits for a slow WAL sync.
 //!
-//! A member that is not [pipelined] syncs on its core thread, which saves two thread switches per
-//! write. If a sync takes long, the standby thread takes over until it returns. The member then
-//! still reports its status, renews leases and times out writes, as if the WAL had its own thread.
+//! A member that has never been [pipelined] syncs on its core thread, which saves two thread
+//! switches per write. If a sync takes long, the standby thread takes over until it returns. The
+//! member then still reports its status, renews leases and times out writes, as if the WAL had its
+//! own thread.
 //!
 //! [pipelined]: member::Member::is_pipelined
 

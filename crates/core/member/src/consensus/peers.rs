@@ -314,7 +314,8 @@ impl<T> Member<T> {
     }
 
     /// Returns whether the WAL writer and apply run on their own threads. With peers they must,
-    /// because a slow sync or apply would delay heartbeats.
+    /// because a slow sync or apply would delay heartbeats. A member that loses its last peer keeps
+    /// its WAL thread even if this returns `false`.
     pub fn is_pipelined(&self) -> bool {
         self.config.tuning.pipelines_alone || self.has_peers()
     }
