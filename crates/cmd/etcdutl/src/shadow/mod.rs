@@ -341,7 +341,8 @@ impl Shadow<'_> {
         Ok(false)
     }
 
-    /// Fails if the member's present status shows another history than the one that `run` follows.
+    /// Fails if the member's commit index has decreased, as after a restore. Succeeds if the status
+    /// request fails, so that an unreachable member does not hide a difference.
     fn check_history(&self, run: &Run) -> Result<(), Gap> {
         let request = observer::status(&self.link.client, self.member);
         let Ok(status) = self.link.runtime.block_on(request) else { return Ok(()) };

@@ -260,8 +260,8 @@ impl Handler {
         renewed.or_fail(self.keep_alive_timeout())
     }
 
-    /// Ends a keepalive as soon as the core thread is known to be stuck, or else at the deadline.
-    /// A client may pick this member again, and few leases outlive two request timeouts.
+    /// Fails a keepalive at the deadline, or within [`STALL_POLL_INTERVAL`] once the core thread is
+    /// stuck, because a client that retries here could otherwise lose its lease.
     fn keep_alive_timeout(&self) -> impl Future<Output = api::Error> + use<> {
         let shared = self.shared.clone();
         let deadline = self.deadline();
