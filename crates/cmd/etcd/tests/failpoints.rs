@@ -574,6 +574,36 @@ fn a_keepalive_times_out_while_the_core_is_blocked() {
 }
 
 #[test]
+fn a_keepalive_outlasts_a_pause_of_the_process() {
+    let dir = TempDir::new("paused");
+    let mut member = Member::start_with(
+        &dir.0,
+        &["--heartbeat-interval=10".into(), "--election-timeout=100".into()],
+    );
+    let channel = wait(member.channel());
+
+    let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
+    let id = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant))
+        .expect("lease grant failed")
+        .id;
+
+    // The keepalive is in progress throughout a pause that exceeds its timeout of 6.2 seconds.
+    member.arm("beforeCheckpointInLeaseRenew", "sleep(\"9s\")");
+    let script = format!("sleep 1; kill -STOP {0}; sleep 7; kill -CONT {0}", member.child.id());
+    let mut pause = Command::new("sh").args(["-c", &script]).spawn().unwrap();
+    let result = wait(async {
+        let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+        open::<_, pb::LeaseKeepAliveResponse>(&channel, "Lease/LeaseKeepAlive", request)
+            .await?
+            .message()
+            .await
+    });
+
+    assert!(pause.wait().unwrap().success());
+    assert_eq!(result.expect("the keepalive failed").map(|response| response.ttl), Some(100));
+}
+
+#[test]
 fn leader_recovers_from_panic_in_forwarded_lease_request() {
     for point in FORWARDED {
         let mut cluster = TwoMemberCluster::bootstrap(point);

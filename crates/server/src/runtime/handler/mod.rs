@@ -260,24 +260,25 @@ impl Handler {
         renewed.or_fail(self.keep_alive_timeout())
     }
 
-    /// Fails a keepalive at the deadline, or within [`STALL_POLL_INTERVAL`] once the core thread is
-    /// stuck, because a client that retries here could otherwise lose its lease.
+    /// Fails a keepalive that the core thread should have timed out. If that thread is stuck, one
+    /// [`STALL_POLL_INTERVAL`] is enough, because a client that retries here could lose its lease.
+    ///
+    /// It counts polls instead of time, so that a pause of the whole process fails no keepalive.
     fn keep_alive_timeout(&self) -> impl Future<Output = api::Error> + use<> {
         let shared = self.shared.clone();
-        let deadline = self.deadline();
+        let timeout = shared.limits.timeout + DEADLINE_GRACE;
+        let polls = timeout.as_millis().div_ceil(STALL_POLL_INTERVAL.as_millis());
+
         async move {
-            loop {
+            for _ in 0..polls {
+                let was_stuck = shared.status.is_core_stuck();
                 sleep(STALL_POLL_INTERVAL).await;
-                if shared.status.is_core_stuck() || Instant::now() >= deadline {
-                    return api::Error::Timeout;
+                if was_stuck && shared.status.is_core_stuck() {
+                    break;
                 }
             }
+            api::Error::Timeout
         }
-    }
-
-    /// Returns the time by which the core thread should have timed out a request that starts now.
-    fn deadline(&self) -> Instant {
-        Instant::now() + self.shared.limits.timeout + DEADLINE_GRACE
     }
 
     /// Times out a request in place of a core thread that waits for its disk.
@@ -295,7 +296,7 @@ impl Handler {
     /// Ends a linearizable probe as soon as a stall explains its wait, or else at the deadline.
     fn probe_failure(&self) -> impl Future<Output = api::Error> + use<> {
         let shared = self.shared.clone();
-        let deadline = self.deadline();
+        let deadline = Instant::now() + shared.limits.timeout + DEADLINE_GRACE;
         async move {
             while Instant::now() < deadline {
                 sleep(STALL_POLL_INTERVAL).await;
