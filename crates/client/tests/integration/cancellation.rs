@@ -28,6 +28,10 @@ use tokio_stream::StreamExt as _;
 const TTL: i64 = 3600;
 /// Pause between the rounds of a worker.
 const PAUSE: Duration = Duration::from_millis(5);
+/// Lets a restarted member catch up without a snapshot. Go etcd does not update its applied index
+/// when it installs one. If that skips over 5,000 entries, the member rejects its own attributes
+/// as `too many requests`, and does not start until a client writes.
+const KEEP_WHOLE_LOG: &str = "--snapshot-catchup-entries=1000000";
 
 /// Drops each future that it is given a little later than the previous one, until one finishes.
 #[derive(Default)]
@@ -341,11 +345,13 @@ fn drop_futures_under_faults(binary: PathBuf) {
 
     let test = async || {
         let binaries = vec![binary; 3];
-        let mut cluster =
-            TestCluster::bootstrap_with(&binaries, dir.path(), |n, launch| match net {
+        let mut cluster = TestCluster::bootstrap_with(&binaries, dir.path(), |n, launch| {
+            let launch = launch.with_flags(&[KEEP_WHOLE_LOG]);
+            match net {
                 Some(net) => net.configure_member(n, launch),
                 None => launch,
-            });
+            }
+        });
         cluster.leader().await;
 
         let client = Client::new(&Config::new(cluster.urls())).unwrap();
