@@ -24,7 +24,10 @@ fn acknowledged_writes_survive_crash_at_any_disk_operation() {
 
 #[test]
 fn clusters_survive_random_faults() {
-    for seed in 1..7 {
+    // One member claims a backup timeline, and writes to it, in terms without a request.
+    let unrecognized_timeline = [3196];
+
+    for seed in (1..7).chain(unrecognized_timeline) {
         if let Err(error) = cluster::run(seed, false) {
             let replay = format!("sim --cluster --seeds {seed}..{} --verbose", seed + 1);
             panic!("seed {seed} failed: {error}\nreplay: {replay}");

@@ -207,6 +207,9 @@ impl Ownership {
         };
 
         records.extend(history.objections(timeline, &roles));
+        if history.can_succeed_rivals(timeline, &roles) {
+            records.push(self.claim(now, &history));
+        }
         records
     }
 
@@ -411,6 +414,18 @@ impl History<'_> {
 
         let relation = self.relation_of_point(end, term_hash);
         relation.is_own() || relation == Relation::Contained
+    }
+
+    /// Returns whether `own` is the oldest of several rivals, and this history contains them all. A
+    /// new timeline can then succeed them, which `own` cannot.
+    ///
+    /// This happens if one member has written a timeline only in terms without a request. It looks
+    /// like a copy to the other members, so they stay on `own`.
+    fn can_succeed_rivals(&self, own: Timeline, roles: &BTreeMap<Timeline, Role>) -> bool {
+        let rivals = roles.iter().filter(|(_, role)| **role == Role::Rival);
+        let rivals: Vec<Timeline> = rivals.map(|(timeline, _)| *timeline).collect();
+
+        rivals.first() == Some(&own) && rivals.iter().all(|rival| self.contains(*rival))
     }
 
     /// Returns whether the cluster that has claimed `timeline` must not upload.
