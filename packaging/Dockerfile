@@ -2,12 +2,12 @@
 # mv.
 #   docker build -f packaging/Dockerfile -t etcd .
 # Without a daemon: cargo xtask release image
-FROM rust:1.95-bookworm AS build
+FROM docker.io/library/rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --profile published --locked --bins -p oxetcd-etcd -p oxetcd-etcdctl -p oxetcd-etcdutl
 
-FROM debian:bookworm-slim
+FROM docker.io/library/debian:bookworm-slim
 COPY --from=build /src/target/published/etcd /src/target/published/etcdctl /src/target/published/etcdutl \
     /src/target/published/etcd-dump-logs /usr/local/bin/
 WORKDIR /var/lib/etcd/
