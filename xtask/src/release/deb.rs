@@ -42,9 +42,12 @@ fn data(release: &Release) -> Result<Tree> {
             tree.file(&format!("{prefix}{name}{suffix}"), script, 0o644);
         }
     }
+
+    // The settings can hold credentials. postinst sets the group, which may not exist before then.
+    tree.file("etc/default/etcd", release.source("packaging/debian/default")?, 0o640);
+
     let doc = "usr/share/doc/oxetcd";
     for (from, to) in [
-        ("packaging/debian/default", "etc/default/etcd"),
         ("contrib/systemd/etcd.service", "usr/lib/systemd/system/etcd.service"),
         // postinst restores the unit from this copy if the removal of etcd-server has deleted it.
         ("contrib/systemd/etcd.service", "usr/share/oxetcd/etcd.service"),
