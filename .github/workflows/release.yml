@@ -27,22 +27,39 @@ jobs:
   build:
     strategy:
       matrix:
-        # The binaries need at least the glibc of the system that builds them.
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
+    # The binaries can need a glibc as new as that of the system that builds them. This one has 2.35.
+    container: docker.io/library/ubuntu:22.04
+    defaults:
+      run:
+        shell: bash
     timeout-minutes: 120
     steps:
+      # Without git, the checkout would lack the commit, whose time the build needs. The upgrade
+      # matters because the release's images get their C library and bash from this container.
+      - name: Install tools
+        run: |
+          apt-get update
+          apt-get upgrade --yes
+          apt-get install --yes --no-install-recommends \
+            build-essential busybox-static ca-certificates cmake curl git openssl
+          curl --proto =https --tlsv1.2 --fail --silent --show-error https://sh.rustup.rs |
+            sh -s -- -y --no-modify-path --profile minimal --default-toolchain 1.95 --component llvm-tools
+          echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
+        env:
+          DEBIAN_FRONTEND: noninteractive
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      # The container runs as root, but the runner's user owns the checkout.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - name: Check that the tag matches the version
         run: |
           version=${GITHUB_REF_NAME#v}
           grep -Fx "version = \"$version\"" Cargo.toml
           grep -Fx "version: $version" contrib/helm/oxetcd/Chart.yaml
           grep -x "appVersion: .*-oxetcd.$version" contrib/helm/oxetcd/Chart.yaml
-      - run: sudo apt-get update && sudo apt-get install --yes busybox-static
-      - run: rustup toolchain install 1.95 --component llvm-tools && rustup default 1.95
       - name: Build with profile-guided optimization
         run: |
           profile="target/etcd-$(dpkg --print-architecture).profdata"
