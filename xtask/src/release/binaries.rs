@@ -146,10 +146,12 @@ impl Binaries {
 }
 
 /// Builds the release binaries for `arch` and returns their directory. Symbol names are kept for
-/// backtraces. Build machine paths are replaced with fixed ones, so that the build is reproducible.
-pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
+/// backtraces. Build machine paths are replaced with fixed ones, and file times with `time` (in
+/// seconds since the Unix epoch), so that the build is reproducible.
+pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>, time: u64) -> Result<PathBuf> {
     let target = arch.target();
-    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    let dir = target_dir(root).join(target).join(PROFILE);
+    let mut cargo = cargo_command(root, "build", target);
     if !arch.is_host() {
         cross(arch, &mut cargo)?;
     }
@@ -166,7 +168,6 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
         prefixes.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>()
     };
     let c = std::env::var("CFLAGS").unwrap_or_default() + &remap_flags("-ffile-prefix-map");
-    cargo.current_dir(root).args(["build", "--profile", PROFILE, "--locked", "--target", target]);
     // Select all three packages even for the profiling build, which needs only `etcd`. Otherwise
     // cargo would enable different dependency features, and symbol names in the PGO profile would
     // not match the release build.
@@ -178,15 +179,45 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
     let flags = remap_flags("--remap-path-prefix") + &pgo.flags();
 
     cargo.env("RUSTFLAGS", flags.trim()).env("CFLAGS", c.trim());
+    cargo.env("SOURCE_DATE_EPOCH", time.to_string());
     if arch == Arch::Arm64 {
         // arm64 kernels use 4, 16 or 64 KiB pages, and jemalloc must be built for the largest size
         // that it will run on.
         cargo.env("JEMALLOC_SYS_WITH_LG_PAGE", "16");
     }
+
+    clean_if_time_changed(root, target, &dir, time)?;
     if !cargo.status()?.success() {
         return Err(format!("build failed for {target}; see the output above").into());
     }
-    Ok(target_dir(root).join(target).join(PROFILE))
+    Ok(dir)
+}
+
+/// Returns a cargo command that acts on the release build for `target`.
+fn cargo_command(root: &Path, subcommand: &str, target: &str) -> Command {
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.current_dir(root);
+    cargo.args([subcommand, "--profile", PROFILE, "--locked", "--target", target]);
+    cargo
+}
+
+/// Deletes the compiled `age` crate from the build directory `dir`, unless it was built for `time`.
+///
+/// That crate embeds its translation files with their times, for which `rust-embed` substitutes
+/// `SOURCE_DATE_EPOCH`. Cargo does not rebuild the crate when the variable changes.
+fn clean_if_time_changed(root: &Path, target: &str, dir: &Path, time: u64) -> Result<()> {
+    let stamp = dir.join("source-date-epoch");
+    let time = time.to_string();
+    if std::fs::read_to_string(&stamp).is_ok_and(|previous| previous == time) {
+        return Ok(());
+    }
+
+    if dir.exists() && !cargo_command(root, "clean", target).arg("-p=age").status()?.success() {
+        return Err(format!("cargo clean failed; delete {} instead", dir.display()).into());
+    }
+
+    let written = std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&stamp, time));
+    Ok(written.map_err(|e| format!("{}: {e}", stamp.display()))?)
 }
 
 /// Returns cargo's target directory.

@@ -2,8 +2,8 @@
 //! SBOM.
 //!
 //! No container daemon, debhelper or root access is needed. Files are owned by root, sorted by
-//! path, and timestamped with `SOURCE_DATE_EPOCH` or else the commit time. See packaging/README.md
-//! for usage.
+//! path, and timestamped with `SOURCE_DATE_EPOCH` or else the commit time. The compiler gets the
+//! same time. See packaging/README.md for usage.
 
 mod binaries;
 mod deb;
@@ -84,11 +84,13 @@ pub fn run(args: &[&str]) -> Result<()> {
     let out = options.out.clone().unwrap_or_else(|| root.join("target").join("dist"));
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
     let profile = options.profile.as_deref().map(train::find).transpose()?;
+    let time = time(&root)?;
+    let pgo = profile.as_deref().map_or(Pgo::None, Pgo::Use);
     let binaries = Binaries::read(&match &options.bin_dir {
         Some(dir) => dir.clone(),
-        None => binaries::build(&root, arch, profile.as_deref().map_or(Pgo::None, Pgo::Use))?,
+        None => binaries::build(&root, arch, pgo, time)?,
     })?;
-    let release = Release { version: version(), arch, time: time(&root)?, binaries, root };
+    let release = Release { version: version(), arch, time, binaries, root };
     let mut sums = Vec::new();
     for kind in [Artifact::Tarball, Artifact::Deb, Artifact::Image, Artifact::Sbom]
         .into_iter()
@@ -216,8 +218,8 @@ fn version() -> String {
     format!("{}-oxetcd.{}", etcd_version::SERVER, env!("CARGO_PKG_VERSION"))
 }
 
-/// Returns the timestamp for archived files: `SOURCE_DATE_EPOCH` if set, otherwise the time of the
-/// last commit.
+/// Returns the timestamp for the build and for archived files: `SOURCE_DATE_EPOCH` if set,
+/// otherwise the time of the last commit.
 fn time(root: &Path) -> Result<u64> {
     if let Ok(text) = std::env::var("SOURCE_DATE_EPOCH") {
         return Ok(text

@@ -54,7 +54,8 @@ pub fn run(file: &Path) -> Result<()> {
     // This also removes any old profile, so that a failed run does not leave a stale one.
     let writable = std::fs::write(file, "").and_then(|()| std::fs::remove_file(file));
     writable.map_err(|e| format!("{}: {e}", file.display()))?;
-    let built = binaries::build(&root, Arch::host()?, Pgo::Generate)?.join("etcd");
+    let time = super::time(&root)?;
+    let built = binaries::build(&root, Arch::host()?, Pgo::Generate, time)?.join("etcd");
     let work = target.join("train");
     if work.exists() {
         std::fs::remove_dir_all(&work)?;
