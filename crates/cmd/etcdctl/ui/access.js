@@ -72,12 +72,12 @@ export const Access = () =>
       action="users"
       columns=${USERS}
       note=${authState}
-      empty="There are no users. Add one with etcdctl user add."
+      empty="There are no users. Add one with etcdctl user add NAME."
     />
     <${List}
       title="Roles"
       action="roles"
       columns=${ROLES}
       note=${({ total }) => plural(total, "role")}
-      empty="There are no roles. Add one with etcdctl role add."
+      empty="There are no roles. Add one with etcdctl role add NAME."
     />`;

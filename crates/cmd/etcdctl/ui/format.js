@@ -29,13 +29,25 @@ export function showKey(key, parent = "") {
   );
 }
 
-/** The inverse of `showKey`. */
-export const parseKey = (text) =>
-  btoa(
-    toBinary(utf8(text)).replace(/\\x([0-9a-f]{2})/gi, (_, byte) =>
-      String.fromCharCode(parseInt(byte, 16)),
-    ),
-  );
+/** Returns the start of a value for display, escaped like a key. */
+export function showStart(value) {
+  const bytes = toBytes(value.slice(0, 64));
+
+  // Do not cut a UTF-8 character, which has up to three continuation bytes.
+  let end = 40;
+  while (end > 37 && (bytes[end] & 0xc0) === 0x80) end--;
+  return showKey(toBase64(bytes.subarray(0, end))) + (end < bytes.length ? "…" : "");
+}
+
+/** The inverse of `showKey`. Throws if a backslash does not start an escape. */
+export function parseKey(text) {
+  const unescape = (_, byte) => {
+    if (!byte)
+      throw new Error("A backslash must start a byte such as \\xff. Type \\x5c for a backslash.");
+    return String.fromCharCode(parseInt(byte, 16));
+  };
+  return btoa(toBinary(utf8(text)).replace(/\\(?:x([0-9a-fA-F]{2}))?/g, unescape));
+}
 
 export function hexDump(bytes) {
   const lines = [];

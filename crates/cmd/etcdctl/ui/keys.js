@@ -50,7 +50,7 @@ function Branch({ prefix, view, isRoot }) {
 function Matches({ prefix, text, view }) {
   const pages = usePages(
     "search",
-    { prefix, text: parseKey(text) },
+    { prefix, text },
     { minimum: SEARCH_MATCHES, version: view.version },
   );
   return html` <${ReadAt} time=${pages.time} />
@@ -62,8 +62,21 @@ function Matches({ prefix, text, view }) {
         ? html`<${Empty}>${plural(pages.remaining, "key")} left to search…<//>`
         : html`<${More} pages=${pages} empty="No key name contains this text." />`
     }
-    <${Empty}><a href=${view.link({ key: parseKey(text) })}>Open this exact key</a><//>`;
+    <${Empty}><a href=${view.link({ key: text })}>Open this exact key</a><//>`;
 }
+
+/** Returns a handler that passes the key in a field to `accept`, or shows why it is invalid. */
+const withKey =
+  (accept) =>
+  ({ target }) => {
+    try {
+      accept(parseKey(target.value));
+    } catch (error) {
+      target.setCustomValidity(error.message);
+      target.reportValidity();
+      target.addEventListener("input", () => target.setCustomValidity(""), { once: true });
+    }
+  };
 
 /** Moves the focus through the tree, and opens and closes prefixes. */
 function onTreeKey(event) {
@@ -232,7 +245,7 @@ export function Keys({
     onClose();
     location.hash = view.link({ key });
   };
-  const setRoot = ({ target }) => (location.hash = link("keys", { root: parseKey(target.value) }));
+  const setRoot = (root) => (location.hash = link("keys", { root }));
   const directory = key ? btoa(atob(key).slice(0, atob(key).lastIndexOf("/") + 1)) : prefix;
   return html` <div class="browser">
       <section class="card" aria-label="Key tree">
@@ -256,14 +269,14 @@ export function Keys({
             aria-label="Prefix"
             placeholder="Limit to a prefix"
             defaultValue=${showKey(root)}
-            onChange=${setRoot}
+            onChange=${withKey(setRoot)}
           />
           <input
             type="search"
             aria-label="Search"
             aria-keyshortcuts="/"
             placeholder="Search key names, then press Enter"
-            onChange=${({ target }) => setSearch(target.value)}
+            onChange=${withKey(setSearch)}
             onInput=${({ target }) => target.value || setSearch("")}
           />
           <div class="tree">

@@ -116,7 +116,7 @@ export const Choice = ({ label, options, value, onChange }) =>
   </div>`;
 
 /** A modal form. `action` comes from `useAction`. */
-export function Dialog({ title, submit, action, onClose, children }) {
+export function Dialog({ title, submit, action, disabled, onClose, children }) {
   const element = useRef();
   useLayoutEffect(() => {
     element.current.showModal();
@@ -134,7 +134,7 @@ export function Dialog({ title, submit, action, onClose, children }) {
         <button type="button" onClick=${() => element.current.close()}>
           ${action.data ? "Close" : "Cancel"}
         </button>
-        <button class="primary" disabled=${action.busy}>
+        <button class="primary" disabled=${disabled || action.busy}>
           ${action.busy ? "Working…" : submit}
         </button>
       </footer>

@@ -598,14 +598,10 @@ for (const [server, programs] of [
       ctl("del", "--prefix", "");
       ctl("put", "kept", "new");
       await press("Import");
-      await page.getByLabel("File").setInputFiles({
-        name: "bad",
-        mimeType: "text/plain",
-        buffer: Buffer.from('{"kvs":[{"key":"YQ=="}]}'),
-      });
-      await press("Import");
-      await see("Nothing was imported.");
       await page.getByLabel("File").setInputFiles(await (await download).path());
+      await see("The file has 451 keys.", "Preview");
+      await press("Show more (351 left)");
+      await see("Show more (251 left)");
       await press("Import");
       await see("Imported 450 keys. Skipped 1 existing key.");
       const { kvs } = JSON.parse(ctl("get", "--prefix", "", "-w", "json"));
@@ -617,6 +613,92 @@ for (const [server, programs] of [
     missing,
   );
 }
+
+const chooseFile = (page, text) =>
+  page
+    .getByLabel("File")
+    .setInputFiles({ name: "keys.json", mimeType: "application/json", buffer: Buffer.from(text) });
+
+test("an import refuses everything but an export in padded base64", async () => {
+  const { ctl, page, see, press, go } = await setUp();
+  await go("keys");
+  await press("Import");
+
+  const valid = { key: "YQ==", value: "Yg==" };
+  const afterValid = (kv) => JSON.stringify({ kvs: [valid, kv] });
+  const malformed = ["Yg", "Yg=", "Yh==", " Yg==", "Yg==\n", "-_-_", 5432, true, null, ["Yg=="]];
+  for (const [text, message] of [
+    ['{"kvs":[{"key":"/app/dbport","value":"5432"}]}', "The key of entry 1 is not padded base64."],
+    ...malformed.map((value) => [
+      afterValid({ key: "Yg==", value }),
+      "The value of entry 2 is not",
+    ]),
+    [afterValid({ key: "Yg==", Value: "Yg==" }), 'The field "Value" of entry 2 is unknown.'],
+    [afterValid(valid), "The key of entry 2, a, is a duplicate."],
+    [afterValid(null), "The key of entry 2 is missing."],
+    ['{"kvs":[{"key":"YQ=="}]}', "without --keys-only"],
+    [JSON.stringify({ kvs: [valid], more: true }), "without --limit"],
+    ["null", "It must have the form"],
+    ["a=b", "is not valid JSON"],
+  ]) {
+    // A valid file clears the previous message.
+    await chooseFile(page, JSON.stringify({ kvs: [valid] }));
+    await see("The file has 1 key.");
+
+    await chooseFile(page, text);
+    await see(message);
+    assert.ok(await page.getByRole("dialog").getByRole("button", { name: "Import" }).isDisabled());
+  }
+  assert.equal(ctl("get", "--prefix", ""), "");
+});
+
+test("an import shows the decoded keys and values before it stores them", async () => {
+  const markup = "<img src=x onerror=alert(1)>";
+  const { ctl, page, see, press, go } = await setUp({ [markup]: markup, empty: "" });
+  ctl("put", "long", `a${"é".repeat(100)}`);
+  const dump = JSON.parse(ctl("get", "--prefix", "", "-w", "json"));
+  ctl("del", "--prefix", "");
+
+  // This plain text happens to be valid base64.
+  dump.kvs.push({ key: "/app/db/port", value: "5432" });
+  await go("keys");
+  await press("Import");
+  await chooseFile(page, JSON.stringify(dump));
+  await see("The file has 4 keys.");
+
+  assert.deepEqual(await page.locator(".preview td").allInnerTexts(), [
+    ...[markup, markup],
+    ...["empty", ""],
+    ...["long", `a${"é".repeat(19)}…`],
+    ...["\\xfd\\xaai\\xfd\\xd6\\xff\\xa6\\x8a\\xed", "\\xe7\\x8d\\xf6"],
+  ]);
+  assert.equal(ctl("get", "--prefix", ""), "");
+
+  await press("Import");
+  await see("Imported 4 keys.");
+});
+
+test("a backslash in a typed key must start an escape", async () => {
+  const { ctl, page, see, press, go } = await setUp();
+  await go("keys");
+  for (const name of ["Prefix", "Search"]) {
+    const field = page.getByLabel(name, { exact: true });
+    await field.fill("C:\\data");
+    await field.press("Enter");
+    assert.match(await field.evaluate((input) => input.validationMessage), /Type \\x5c/);
+  }
+
+  await page.reload();
+  await press("New key");
+  await page.locator("[name=key]").fill("C:\\data\\x86");
+  await press("Save");
+  await see("Type \\x5c for a backslash.");
+
+  await page.locator("[name=key]").fill("C:\\x5cdata");
+  await press("Save");
+  await see("The value is empty.");
+  assert.equal(ctl("get", "--prefix", ""), "C:\\data");
+});
 
 test("a tenant over its limit appears in the findings and on the usage page", async () => {
   const limit = "{name: tenants, each-child-of: /t/, keys: 1, mode: enforce}";
