@@ -19,6 +19,9 @@ const TTL_DEFAULT_NS: i64 = 300_000_000_000;
 const INVALID_OPTIONS: &str = "auth: invalid auth options";
 const MISSING_KEY: &str = "auth: missing key data";
 const KEY_MISMATCH: &str = "auth: public and private keys don't match";
+/// The usual labels of the PEM blocks that `priv-key` and `pub-key` may begin with.
+const PRIVATE_LABELS: [&str; 3] = ["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"];
+const PUBLIC_LABELS: [&str; 3] = ["PUBLIC KEY", "RSA PUBLIC KEY", "CERTIFICATE"];
 
 /// A JWT signing method.
 struct Method {
@@ -260,7 +263,21 @@ fn signer(kind: Kind, key: &[u8]) -> Result<Signer, String> {
             .map_err(|e| e.to_string()),
     };
 
-    signer.map_err(|e| format!("auth: priv-key cannot be used with this sign-method: {e}"))
+    signer.map_err(|e| {
+        let cause = wrong_block(key, &PRIVATE_LABELS, "").unwrap_or(e);
+        format!("auth: priv-key cannot be used with this sign-method: {cause}")
+    })
+}
+
+/// Explains an unusable key file whose first PEM block has none of the `labels`. For example,
+/// `openssl ecparam -genkey` writes `EC PARAMETERS` first. `flags` make openssl extract the key.
+fn wrong_block(file: &[u8], labels: &[&str], flags: &str) -> Option<String> {
+    let block = tls::pem::blocks(file).next().filter(|block| !labels.contains(&&*block.label))?;
+    Some(format!(
+        "the file begins with a PEM block of type {}, and only the first block is read; extract \
+         the key with: openssl pkey {flags}-in FILE -out NEW-FILE",
+        block.label
+    ))
 }
 
 /// Loads `pub-key`: a PEM `SubjectPublicKeyInfo`, certificate or PKCS #1 public key.
@@ -269,7 +286,10 @@ fn public_key(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
         // HMAC has no public key.
         Kind::Hmac(_) => Err(MISSING_KEY.into()),
         _ => {
-            let key = PublicKey::parse(&pem(key)?).map_err(unusable_public_key)?;
+            let key = PublicKey::parse(&pem(key)?).map_err(|e| {
+                let cause = wrong_block(key, &PUBLIC_LABELS, "-pubout ");
+                unusable_public_key(cause.unwrap_or(e))
+            })?;
             parse_verifier(kind, key.spki())
         }
     }
@@ -504,6 +524,23 @@ mod tests {
         ] {
             let error = jwt(method, private, public).err().unwrap();
             assert!(error.contains(cause), "{error}");
+        }
+    }
+
+    /// Go etcd refuses these files too.
+    #[test]
+    fn block_before_the_key_is_named_as_the_cause() {
+        let with_parameters = "../../../../crates/io/tls/tests/testdata/p521.key";
+        for (private, public, label) in [
+            (Some(with_parameters), None, "EC PARAMETERS"),
+            (None, Some(with_parameters), "EC PARAMETERS"),
+            (Some("ec256.crt"), None, "CERTIFICATE"),
+        ] {
+            let error = jwt("ES512", private, public).err().unwrap();
+            assert!(
+                error.contains(&format!("begins with a PEM block of type {label},")),
+                "{error}"
+            );
         }
     }
 
