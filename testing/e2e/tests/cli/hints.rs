@@ -173,6 +173,11 @@ fn hints_distinguish_connection_failures() {
                 &["not in HOST:PORT form", "--endpoints=localhost:2379"],
             ),
             mistake(
+                "brackets from the help text",
+                put(&format!("[{endpoint}]")),
+                &["not in HOST:PORT form", &format!("use --endpoints={endpoint}\n")],
+            ),
+            mistake(
                 "unreachable host",
                 put("255.255.255.255:2379"),
                 &["hint: 255.255.255.255:2379: host unreachable"],
@@ -356,12 +361,35 @@ fn auth_errors_have_specific_hints() {
             mistake(
                 "no permission to write",
                 line(&format!("{bob} put a secretvalue")),
-                &["no role of \"bob\" may write \"a\"", "role grant-permission ROLE write \"a\""],
+                &["no role of \"bob\" may write \"a\"", "role grant-permission ROLE write a\n"],
             ),
             mistake(
                 "no permission to read",
                 line(&format!("{bob} get b")),
-                &["may read \"b\"", "user get bob --detail"],
+                &[
+                    "may read \"b\"",
+                    &format!("etcdctl --endpoints={endpoint} --user=root user get bob --detail"),
+                ],
+            ),
+            mistake(
+                "no permission for a prefix with shell syntax",
+                line(&format!("{bob} get --prefix $b")),
+                &["grant-permission ROLE read '$b' --prefix\n"],
+            ),
+            mistake(
+                "no permission for a range",
+                line(&format!("{bob} del a c")),
+                &["grant-permission ROLE write a c\n"],
+            ),
+            mistake(
+                "no permission for a key that is too long to print",
+                line(&format!("{bob} get {}", "k".repeat(100))),
+                &["grant-permission ROLE read KEY\n"],
+            ),
+            mistake(
+                "wrong password at a mirror's destination",
+                line(&format!("{bob} make-mirror --dest-user=bob:othersecret {endpoint}")),
+                &["check --dest-user=NAME:PASSWORD"],
             ),
             mistake(
                 "not root",

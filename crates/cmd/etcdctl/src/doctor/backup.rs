@@ -3,6 +3,7 @@
 use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_oxetcd};
 use super::{Diagnostics, Finding, Member};
+use crate::text::shell_quoted;
 
 /// Backup age in seconds from which an error counts as a failure, and not as a passing one.
 const FAILING_S: f64 = 5.0;
@@ -83,8 +84,11 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let members = diagnostics.members.iter();
     for member in members.filter(|member| member.scrape.is_ok() && age_s(member).is_none()) {
         let problem = "it has no --backup-url, so the backup is incomplete while it leads";
-        let remedy =
-            "give all members the same backup flags; with Go members, run etcdctl snapshot save";
+        let remedy = format!(
+            "give all members the same backup flags; with Go members, run: etcdctl --endpoints={} \
+             snapshot save FILE",
+            shell_quoted(&member.endpoint)
+        );
         findings.push(member.finding(Warning, "backup", problem, remedy));
     }
 }
@@ -100,8 +104,9 @@ fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding>
         BackupState::Conflict => {
             let problem =
                 "another cluster uses the same backup URL, so a restore would not find this one";
-            let remedy = "compare the timelines with etcdctl backup list; then run etcdctl backup \
-                          promote, or give this cluster its own --backup-url";
+            let remedy = "compare the timelines with etcdctl backup list BACKUP-URL; then run \
+                          etcdctl backup promote BACKUP-URL TIMELINE, or give this cluster its own \
+                          --backup-url";
             return Some(cluster_finding(Critical, "backup", problem, remedy));
         }
         BackupState::Missing => "no restore point is known".to_owned(),
@@ -116,7 +121,7 @@ fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding>
     let lacks_leader = source.metric("etcd_server_has_leader") == Some(0.0);
     if lacks_leader && diagnostics.leader().is_none() {
         let remedy = "restore the quorum first, because only a leader uploads and checks the backup; \
-                      etcdctl backup list shows what can be restored";
+                      to see what can be restored, run: etcdctl backup list BACKUP-URL";
         return Some(cluster_finding(Note, "backup", effect, remedy));
     }
 

@@ -89,9 +89,10 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     findings
 }
 
-/// Returns the connection `flags` other than `--endpoints`.
+/// Returns the connection `flags` other than those that select the endpoints.
 pub(super) fn without_endpoints(flags: &str) -> String {
-    let others = flags.split(" --").filter(|flag| !flag.starts_with("endpoints="));
+    let selects = |flag: &str| flag.starts_with("endpoints=") || flag.starts_with("discovery-srv");
+    let others = flags.split(" --").filter(|flag| !selects(flag));
     Vec::from_iter(others).join(" --")
 }
 
@@ -177,7 +178,7 @@ pub(super) fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String
 /// the members' WALs show which has the most data.
 const QUORUM_REMEDY: &str = "start the members that are down; only if they are permanently lost, \
                              run etcdctl cluster recover (with Go etcd, stop the remaining members \
-                             and pass all their data directories to etcdutl recover)";
+                             and pass all their data directories: etcdutl recover DIR...)";
 
 /// Remedy for a majority that runs but does not work. A recovery would discard its data.
 const HUNG_QUORUM_REMEDY: &str =
@@ -257,8 +258,8 @@ fn check_actions(member: &Member, findings: &mut Vec<Finding>) {
 
     if !taken.is_empty() {
         let problem = format!("automatic actions since the member started: {}", taken.join(", "));
-        let remedy = "etcdctl top shows when, and the member's log shows why; reclaims and \
-                      promotions are routine";
+        let remedy = "reclaims and promotions are routine; the member's log shows why it acted. To \
+                      see when, run: etcdctl top";
         findings.push(member.finding(Note, "automatic", problem, remedy));
     }
 }
@@ -1560,6 +1561,10 @@ mod tests {
             "run: etcdctl --endpoints=prod --user=u a $(etcdctl --endpoints=prod --user=u:PASSWORD \
              b) ; etcdctl --user=u --endpoints=m2 c"
         );
+
+        // Discovery would override the endpoint.
+        let one_member = "etcdctl --endpoints=m2 defrag";
+        assert_eq!(with_connection_flags(one_member, " --discovery-srv=example.com"), one_member);
     }
 
     #[test]

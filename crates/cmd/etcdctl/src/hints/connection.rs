@@ -1,7 +1,9 @@
 //! Hints for network, protocol and TLS failures.
 
 use super::HintContext;
+use crate::text::shell_quoted;
 use client::{Address, Cause};
+use std::net::IpAddr;
 use std::time::SystemTime;
 
 /// The default peer port, which is often mistaken for the client port.
@@ -14,7 +16,7 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
     let prefix = context.prefix;
 
     match cause {
-        Cause::Unresolved(reason) => unresolved(authority, reason),
+        Cause::Unresolved(reason) => unresolved(endpoint, reason),
         Cause::Refused => format!(
             "connection refused; start the member, or use an address from its \
              --listen-client-urls: --endpoints=HOST:2379{}",
@@ -36,10 +38,11 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
             gocompat::format_duration(*waited)
         ),
         Cause::NotTls => format!(
-            "the server does not use TLS; use --endpoints=http://{authority} (without \
-             --{prefix}cacert, --{prefix}cert and --{prefix}key)"
+            "the server does not use TLS; use --endpoints={} (without --{prefix}cacert, \
+             --{prefix}cert and --{prefix}key)",
+            with_scheme(&address, "")
         ),
-        Cause::UnexpectedTls => tls_required(context, authority),
+        Cause::UnexpectedTls => tls_required(context, &address),
         Cause::UnexpectedHttp1 => format!(
             "this HTTP server is not an etcd gRPC endpoint; use an address from a member's \
              --listen-client-urls{}",
@@ -89,24 +92,48 @@ fn peer_port(authority: &str) -> &'static str {
     }
 }
 
-fn unresolved(authority: &str, reason: &str) -> String {
-    match authority.rsplit_once(':') {
-        Some((host, port)) if port.parse::<u16>().is_ok() && !host.is_empty() => {
-            format!(
-                "cannot resolve {host} ({reason}); check the host name and DNS, or use an IP \
-                 address: --endpoints=ADDRESS:{port}"
-            )
-        }
-        _ => format!(
-            "the endpoint is not in HOST:PORT form ({reason}); use --endpoints={authority}:2379"
-        ),
+fn unresolved(endpoint: &str, reason: &str) -> String {
+    if let Some((host, port)) = host_and_port(endpoint) {
+        return format!(
+            "cannot resolve {host} ({reason}); check the host name and DNS, or use an IP address: \
+             --endpoints=ADDRESS:{port}"
+        );
     }
+
+    // Help texts show a list in brackets, which people then copy.
+    let corrections = [endpoint.trim_matches(['[', ']']).to_owned(), format!("{endpoint}:2379")];
+    let valid = corrections.iter().find(|correction| host_and_port(correction).is_some());
+    let example = shell_quoted(valid.map_or("HOST:2379", String::as_str));
+    format!("the endpoint is not in HOST:PORT form ({reason}); use --endpoints={example}")
 }
 
-fn tls_required(context: &HintContext, authority: &str) -> String {
+/// Returns the host and port of an endpoint, or `None` if either is malformed.
+fn host_and_port(endpoint: &str) -> Option<(String, u16)> {
+    let address = Address::parse(endpoint);
+    let (host, port) = gocompat::split_host_port(address.authority())?;
+
+    let is_name = host.contains(char::is_alphabetic)
+        && host.chars().all(|c| c.is_alphanumeric() || "-._".contains(c));
+    let is_valid = is_name || gocompat::without_zone(host).parse::<IpAddr>().is_ok();
+    is_valid.then_some((host.to_owned(), port.parse().ok()?))
+}
+
+/// Formats `address` as an argument with a scheme. `suffix` is `s` for TLS, and otherwise empty.
+fn with_scheme(address: &Address, suffix: &str) -> String {
+    shell_quoted(&match address {
+        Address::Tcp(authority) => format!("http{suffix}://{authority}"),
+        Address::Unix(path) => format!("unix{suffix}://{path}"),
+    })
+}
+
+fn tls_required(context: &HintContext, address: &Address) -> String {
     let prefix = context.prefix;
     let ca = context.tls_file(|tls| &tls.trusted_ca).unwrap_or_else(|| "FILE".into());
-    format!("the server requires TLS; use --endpoints=https://{authority} --{prefix}cacert={ca}")
+    format!(
+        "the server requires TLS; use --endpoints={} --{prefix}cacert={}",
+        with_scheme(address, "s"),
+        shell_quoted(&ca)
+    )
 }
 
 fn unknown_authority(context: &HintContext, cert: Option<&tls::CertSummary>) -> String {
@@ -150,13 +177,12 @@ fn wrong_name(host: &str, names: &tls::CertNames) -> String {
     let mut all = names.dns.clone();
     all.extend(names.ips.iter().map(ToString::to_string));
 
-    let (valid, suggestion) = match all.first() {
-        None => ("no names".to_owned(), String::new()),
-        Some(first) => (
-            all.join(", "),
-            format!("use one of those names (--endpoints=https://{first}:PORT), or "),
-        ),
-    };
+    let valid = if all.is_empty() { "no names".to_owned() } else { all.join(", ") };
+    let suggestion = all.first().map_or(String::new(), |first| {
+        let authority = gocompat::join_host_port(&first.replace('*', "NAME"), "PORT");
+        let url = with_scheme(&Address::Tcp(authority), "s");
+        format!("use one of those names (--endpoints={url}), or ")
+    });
 
     format!(
         "the server certificate is valid for {valid}, not for {host}; {suggestion}reissue it with \
@@ -198,4 +224,43 @@ fn refused_certificate(context: &HintContext, alert: &str) -> String {
          certificate's key usage forbids it; pass another with --{prefix}cert=FILE \
          --{prefix}key=FILE"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_suggests(endpoint: &str, cause: &Cause, expected: &str) {
+        let hint = hint(&HintContext::default(), endpoint, cause);
+        let (_, suggestion) = hint.split_once("--endpoints=").expect("there is a suggestion");
+        assert_eq!(suggestion.split([' ', ')']).next(), Some(expected), "{hint}");
+    }
+
+    #[test]
+    fn malformed_endpoint_gets_only_a_valid_correction() {
+        for (endpoint, expected) in [
+            ("[127.0.0.1:2379]", "127.0.0.1:2379"),
+            ("[https://a:2379", "https://a:2379"),
+            ("b:2379]", "b:2379"),
+            ("localhost", "localhost:2379"),
+            ("https://localhost", "https://localhost:2379"),
+            ("[::1]", "'[::1]:2379'"),
+            ("::1:2379", "HOST:2379"),
+            ("2379", "HOST:2379"),
+            ("a:99999", "HOST:2379"),
+            ("a:", "HOST:2379"),
+            ("a;2379", "HOST:2379"),
+            ("tcp://a:2379", "HOST:2379"),
+            ("", "HOST:2379"),
+        ] {
+            assert_suggests(endpoint, &Cause::Unresolved("invalid".into()), expected);
+        }
+    }
+
+    #[test]
+    fn suggested_scheme_fits_the_kind_of_address() {
+        assert_suggests("unixs:///run/etcd", &Cause::NotTls, "unix:///run/etcd");
+        assert_suggests("unix:etcd:0", &Cause::UnexpectedTls, "unixs://etcd:0");
+        assert_suggests("[::1]:2379", &Cause::UnexpectedTls, "'https://[::1]:2379'");
+    }
 }

@@ -26,6 +26,8 @@ use std::time::Duration;
 
 /// Timeout for probing a failed endpoint. All endpoints are probed concurrently.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time allowed for all probes after a command has failed. It adds to the command's timeout.
+const EXIT_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Global flags that are repeated in suggested commands: endpoints, TLS settings and user.
 const CONNECTION_FLAGS: [&str; 10] = [
     "endpoints",
@@ -51,14 +53,23 @@ pub struct HintContext {
     pub config: Config,
     /// The subcommand, such as `member add`.
     pub command: String,
-    /// The command's first argument, if it is a key.
-    pub key: Option<String>,
+    /// The keys that the command's arguments name, if any.
+    pub key: Option<KeyRange>,
     /// Connection flags from the command line, formatted for use in suggested commands.
     pub connection_flags: String,
     /// The command timeout.
     pub timeout: Duration,
     /// Whether `--user` was given without a password.
     pub lacks_password: bool,
+}
+
+/// The keys that a command reads or writes.
+#[derive(Clone, Debug)]
+pub struct KeyRange {
+    /// The start of the first key.
+    first: String,
+    /// The arguments that select the same keys in `role grant-permission`.
+    arguments: String,
 }
 
 /// Hint contexts of the process's clients: normally one, and two for `make-mirror`.
@@ -94,22 +105,39 @@ pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
     CONNECTION_FLAGS.into_iter().filter_map(flag).collect()
 }
 
-/// Returns the subcommand's name and its key argument, if it has one.
-pub fn command(call: &Call) -> (String, Option<String>) {
+/// Returns the subcommand's name, and the keys in its arguments if it has any.
+pub fn command(call: &Call) -> (String, Option<KeyRange>) {
     const KEY_COMMANDS: [&str; 4] = ["get", "put", "del", "watch"];
     let args: Vec<&str> = call.path.iter().skip(1).map(|command| command.name()).collect();
     let command = args.join(" ");
+    if !KEY_COMMANDS.contains(&command.as_str()) {
+        return (command, None);
+    }
 
-    let key = KEY_COMMANDS.contains(&command.as_str()).then(|| call.arg(0));
-    let truncate = |key: String| {
-        if key.chars().count() > KEY_CHARS_MAX {
-            key.chars().take(KEY_CHARS_MAX).collect()
-        } else {
-            key
-        }
+    // A put's value follows its key, and a watch's program follows `--`.
+    let key_count = match command.as_str() {
+        "put" => 1,
+        "watch" => call.parsed.before_dash.unwrap_or(call.args().len()),
+        _ => call.args().len(),
     };
 
-    (command, key.map(truncate))
+    let mut arguments = argument(&call.arg(0), "KEY");
+    if let Some(flag) = ["prefix", "from-key"].iter().find(|flag| call.parsed.is_true(flag)) {
+        arguments += &format!(" --{flag}");
+    } else if key_count > 1 {
+        arguments += &format!(" {}", argument(&call.arg(1), "END-KEY"));
+    }
+
+    let first = call.arg(0).chars().take(KEY_CHARS_MAX).collect();
+    (command, Some(KeyRange { first, arguments }))
+}
+
+/// Quotes `text` as an argument of a suggested command. Returns `placeholder` if it cannot be
+/// printed in full, or would be taken for a flag.
+fn argument(text: &str, placeholder: &str) -> String {
+    let is_printable = text.chars().count() <= KEY_CHARS_MAX
+        && !text.contains(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER);
+    if is_printable && !text.starts_with('-') { shell_quoted(text) } else { placeholder.to_owned() }
 }
 
 /// Hints that were already printed, so that each is printed only once.
@@ -133,7 +161,7 @@ pub async fn print_while_waiting() {
     }
 
     let all = CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let hints = probe_all(failures_of(all)).await;
+    let hints = probe_all(failures_of(all), 2 * PROBE_TIMEOUT).await;
     print_once(hints);
 }
 
@@ -153,8 +181,8 @@ pub fn print() {
     }
 
     // If no runtime can be created, skip the probes and use the recorded causes.
-    let hints = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(probe_all(failures)),
+    let hints = match crate::runtime::Runtime::new() {
+        Ok(runtime) => runtime.block_on(probe_all(failures, EXIT_PROBE_TIMEOUT)),
         Err(_) => failures
             .into_iter()
             .filter_map(|(context, failure)| hint_without_probe(&context, failure))
@@ -164,12 +192,13 @@ pub fn print() {
 }
 
 /// Probes all failed endpoints concurrently and returns their hints in the order of `failures`.
-async fn probe_all(failures: Vec<(HintContext, Failure)>) -> Vec<String> {
+async fn probe_all(failures: Vec<(HintContext, Failure)>, timeout: Duration) -> Vec<String> {
     let tasks: Vec<_> = failures
         .into_iter()
         .map(|(context, failure)| {
             tokio::spawn(async move {
-                let probe = Probe::run(&context, &failure).await;
+                let probe = tokio::time::timeout(timeout, Probe::run(&context, &failure)).await;
+                let Ok(probe) = probe else { return hint_without_probe(&context, failure) };
                 let hint = hint(&context, &failure.endpoint, &probe)?;
                 Some(format!("{}: {hint}", failure.endpoint))
             })
@@ -307,7 +336,11 @@ async fn status(
 fn hint(context: &HintContext, endpoint: &str, probe: &Probe) -> Option<String> {
     match &probe.cause {
         Cause::NoResponse | Cause::Rejected { .. } => rpc::hint(context, probe),
-        cause => Some(connection::hint(context, endpoint, cause)),
+        cause if context.prefix.is_empty() => Some(connection::hint(context, endpoint, cause)),
+        // A mirror's destination is an argument, and `--endpoints` is its source.
+        cause => Some(
+            connection::hint(context, endpoint, cause).replace("--endpoints=", "the destination "),
+        ),
     }
 }
 
@@ -315,6 +348,13 @@ impl HintContext {
     /// Formats a suggested etcdctl command with the user's connection flags.
     pub fn command_line(&self, args: &str) -> String {
         format!("etcdctl{} {args}", self.connection_flags)
+    }
+
+    /// Like [`HintContext::command_line`], for a command that root must run.
+    fn root_command_line(&self, args: &str) -> String {
+        // `--user` is always the last flag.
+        let flags = self.connection_flags.split(" --user=").next().unwrap_or_default();
+        format!("etcdctl{flags} --user=root {args}")
     }
 
     /// Returns whether the client connects with TLS.

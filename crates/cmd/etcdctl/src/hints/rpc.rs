@@ -1,6 +1,6 @@
 //! Hints for calls that the server rejected or that timed out.
 
-use super::{HintContext, Probe};
+use super::{HintContext, Probe, argument};
 use api::Error as E;
 use client::{Cause, Code};
 use std::time::SystemTime;
@@ -262,20 +262,23 @@ fn size_limit_hint(code: Code, message: &str, request_bytes: u64) -> Option<Stri
 
 /// Returns the hint for an authentication or permission error.
 fn auth_hint(context: &HintContext, message: &str) -> Option<String> {
+    let prefix = context.prefix;
     let is = |error: E| message == error.message();
     if is(E::PermissionDenied) {
         return Some(permission_hint(context));
     }
 
     if is(E::UserEmpty) {
-        let hint = if context.lacks_password {
+        return Some(if context.lacks_password {
             "authentication is enabled, but --user has no password; pass --user=NAME:PASSWORD or \
              --password, or enter the password at the prompt"
+                .to_owned()
         } else {
-            "authentication is enabled; pass --user=NAME (prompts for the password), or a user's \
-             client certificate with --cert and --key"
-        };
-        return Some(hint.into());
+            format!(
+                "authentication is enabled; pass --{prefix}user=NAME (prompts for the password), \
+                 or a user's client certificate with --{prefix}cert and --{prefix}key"
+            )
+        });
     }
 
     if is(E::AuthFailed) {
@@ -284,8 +287,9 @@ fn auth_hint(context: &HintContext, message: &str) -> Option<String> {
             None => "the user".to_owned(),
         };
         return Some(format!(
-            "{user} does not exist, or the password is wrong; check --user=NAME:PASSWORD (root \
-             can reset the password: etcdctl --user=root user passwd NAME)"
+            "{user} does not exist, or the password is wrong; check --{prefix}user=NAME:PASSWORD \
+             (root can reset the password: {})",
+            context.root_command_line("user passwd NAME")
         ));
     }
 
@@ -302,31 +306,31 @@ fn permission_hint(context: &HintContext) -> String {
 
     let name = context.config.user.as_ref().map(|(name, _)| name.as_str());
     let user = name.map_or("this user".to_owned(), gocompat::quote);
-    let user_arg = name.unwrap_or("USER");
+    let user_arg = argument(name.unwrap_or("USER"), "USER");
+    let inspect = context.root_command_line(&format!("user get {user_arg} --detail"));
 
-    let uses_keys =
-        context.command.split(' ').next().is_some_and(|arg| KEY_COMMANDS.contains(&arg));
-    if uses_keys {
+    // Only a mirror has a second client.
+    let command = if context.prefix.is_empty() { context.command.as_str() } else { "make-mirror" };
+    if command.split(' ').next().is_some_and(|arg| KEY_COMMANDS.contains(&arg)) {
         return format!(
-            "no role of {user} covers all keys that `etcdctl {}` uses; root can list the user's \
-             permissions: etcdctl --user=root user get {user_arg} --detail",
-            context.command
+            "no role of {user} covers all keys that `etcdctl {command}` uses; root can list the \
+             user's permissions: {inspect}"
         );
     }
 
     let Some(key) = &context.key else {
         return format!(
-            "{user} lacks the root role, which `etcdctl {}` requires; pass --user=root",
-            context.command
+            "{user} lacks the root role, which `etcdctl {command}` requires; pass --user=root"
         );
     };
 
-    let verb = if matches!(context.command.as_str(), "get" | "watch") { "read" } else { "write" };
-    let quoted_key = gocompat::quote(key);
+    let verb = if matches!(command, "get" | "watch") { "read" } else { "write" };
+    let grant =
+        context.root_command_line(&format!("role grant-permission ROLE {verb} {}", key.arguments));
     format!(
-        "no role of {user} may {verb} {quoted_key} (or the whole range, if one was given); to \
-         inspect and grant permissions, run: etcdctl --user=root user get {user_arg} --detail ; \
-         etcdctl --user=root role grant-permission ROLE {verb} {quoted_key}"
+        "no role of {user} may {verb} {} (or the whole range, if one was given); to inspect and \
+         grant permissions, run: {inspect} ; {grant}",
+        gocompat::quote(&key.first)
     )
 }
 
