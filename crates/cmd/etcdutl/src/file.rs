@@ -1,12 +1,13 @@
 //! Opens database files for the offline tools, read-only where possible and with a timeout on the
 //! file lock.
 
+use crate::shell_quoted;
 use cli::{Call, Exit};
 
 use bolt::{Checksums, Db, Error, Options};
 use disk::RealDisk;
 use std::fs::Metadata;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,6 +20,18 @@ const CACHE_BYTES: usize = 64 << 20;
 
 /// Lock timeout for the deprecated `etcdctl snapshot` subcommands, which have no `--timeout` flag.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Formats in which snapshots are often kept: the name, the offset and bytes of the magic number,
+/// and the command that unpacks a file to standard output. A database has zeros at these offsets.
+const PACKED_FORMATS: [(&str, usize, &[u8], &str); 7] = [
+    ("gzip", 0, b"\x1f\x8b", "gzip -dc"),
+    ("zstd", 0, b"\x28\xb5\x2f\xfd", "zstd -dc"),
+    ("xz", 0, b"\xfd7zXZ", "xz -dc"),
+    ("bzip2", 0, b"BZh", "bzip2 -dc"),
+    ("lz4", 0, b"\x04\x22\x4d\x18", "lz4 -dc"),
+    ("zip", 0, b"PK\x03\x04", "unzip -p"),
+    ("tar", 257, b"ustar", "tar -xOf"),
+];
 
 /// Returns how long to wait for the file lock. As in bbolt, `--timeout=0` waits forever and a
 /// negative value not at all.
@@ -46,6 +59,31 @@ pub fn must_exist(path: &Path) -> Result<(), Exit> {
     }
 }
 
+/// Checks that a file is not compressed or an archive, which would otherwise be reported as damage.
+/// Leaves it to the caller to report a file that cannot be read.
+///
+/// # Errors
+/// Returns a message with the format, and the command that unpacks the file.
+pub fn must_be_unpacked(path: &Path) -> Result<(), String> {
+    let mut start = Vec::new();
+    if path.is_file() {
+        let _ = std::fs::File::open(path).and_then(|file| file.take(512).read_to_end(&mut start));
+    }
+
+    for (format, offset, magic, command) in PACKED_FORMATS {
+        if start.get(offset..offset + magic.len()) == Some(magic) {
+            let path = path.display();
+            return Err(format!(
+                "invalid database ({path}: it is packed with {format}); unpack it first: {command} \
+                 {} > {}",
+                shell_quoted(&path),
+                shell_quoted(format!("{path}.unpacked"))
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Polls `done` until it returns `true` or `timeout` expires, and returns whether it succeeded.
 ///
 /// # Errors
@@ -69,6 +107,8 @@ pub fn wait_for(
 /// # Errors
 /// Fails if the file is still locked after `timeout` or is not a valid database.
 pub fn open(path: &Path, read_only: bool, timeout: Duration) -> Result<Db, Exit> {
+    must_be_unpacked(path).map_err(Exit::error)?;
+
     // Verify a member's backend against its page checksums, so that no tool copies damaged data.
     let side_file = disk::parent_dir(path).join("../db.checksums");
     let has_checksums = path.ends_with("snap/db") && side_file.exists();

@@ -111,8 +111,9 @@ fn warn_of_ignored_wal(source: &Path) {
     if wal::exists(&RealDisk::shared(), &wal_dir).unwrap_or(false) {
         eprint_line(format!(
             "WARNING: the WAL in {} may have acknowledged writes that this database lacks, and they \
-             were not restored. To include them, run etcdutl recover on that data directory.",
-            wal_dir.display()
+             were not restored. To include them, run: etcdutl recover {}",
+            wal_dir.display(),
+            crate::shell_quoted(disk::parent_dir(member_dir).display())
         ));
     }
 }
@@ -300,6 +301,7 @@ fn open_verified(plan: &RestorePlan) -> Result<(File, u64), Exit> {
         Exit::error(format!("{operation} {path}: {}", gocompat::format_os_error(e)))
     };
 
+    file::must_be_unpacked(&plan.source).map_err(Exit::error)?;
     let mut source = File::open(&plan.source).map_err(|e| text("open", &e))?;
     let size = source.metadata().map_err(|e| text("stat", &e))?.len();
     if size < checksum::BYTES {

@@ -26,6 +26,8 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let format = Format::from_flags(&call.parsed)?;
     let source = call.arg(0);
     let path = call.parsed.text("output");
+
+    file::must_be_unpacked(source.as_ref()).map_err(Exit::error)?;
     if let Checksum::Mismatch(_) | Checksum::BadLength = checksum::verify_path(source.as_ref())? {
         return Err(Exit::error(format!("{source} is damaged or not a snapshot; save a new one")));
     }

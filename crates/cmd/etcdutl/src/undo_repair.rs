@@ -79,11 +79,17 @@ fn undo(
         replaced.display()
     ));
     if !kept.is_from_undo {
-        eprint_line(
+        let mut dirs = layout.data.display().to_string();
+        if layout.wal != layout.member.join("wal") {
+            dirs += &format!("={}", layout.wal.display());
+        }
+
+        eprint_line(format!(
             "The restored data is older than the cluster's, so this member does not rejoin with \
-             it. To make it the cluster's data, stop all members and run etcdutl recover \
-             --in-place here.",
-        );
+             it. To make it the cluster's data, stop all members and run: etcdutl recover \
+             --in-place {}",
+            crate::shell_quoted(dirs)
+        ));
     }
     Ok(())
 }

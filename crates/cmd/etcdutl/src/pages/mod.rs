@@ -188,8 +188,10 @@ impl RawDb {
     /// Opens a file without validating it. Only the meta pages can be read through the result.
     ///
     /// # Errors
-    /// Fails if the file cannot be opened.
+    /// Fails if the file cannot be opened, or is compressed.
     fn open_unvalidated(path: &Path) -> Result<RawDb, Exit> {
+        file::must_be_unpacked(path).map_err(Exit::error)?;
+
         let failed = |e: std::io::Error| {
             Exit::error(format!("open {}: {}", path.display(), gocompat::format_os_error(&e)))
         };

@@ -259,14 +259,14 @@ pub fn print_next_steps(assessment: &Assessment) {
         return;
     };
 
-    let name = if best.name().is_empty() { "default" } else { best.name() };
+    let name = crate::shell_quoted(if best.name().is_empty() { "default" } else { best.name() });
     eprint_line(format!(
         "No files were written. To create a new cluster, run: etcdutl recover {} --data-dir \
          NEW-DIR --name {name} --initial-cluster {name}=URL --initial-advertise-peer-urls URL \
          --bump-revision 1000000000 --mark-compacted\nThen start etcd with that --data-dir and \
          --name, and start the other members with empty data directories and --join. To reuse this \
          data directory instead, pass only --in-place.",
-        candidate.to_arg()
+        crate::shell_quoted(candidate.to_arg())
     ));
 }
 

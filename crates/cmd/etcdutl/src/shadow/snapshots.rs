@@ -64,6 +64,8 @@ impl SnapshotFiles {
     }
 
     fn read_index(&self, path: &Path) -> Result<LogIndex, Box<dyn Error>> {
+        crate::file::must_be_unpacked(path)?;
+
         let view = open_unverified(path)?;
         if offline::members(&view)?.iter().all(|member| member.id != self.member.0) {
             return Err("it is from another cluster, or from before this member joined".into());
