@@ -2,8 +2,9 @@
 
 use crate::tools::{Etcdctl, our_etcdutl, wait_until};
 use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::TestCluster;
-use oxetcd_e2e::paths::{env_count, go_etcd};
+use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Server, free_port, run, text};
 use oxetcd_e2e::program::Program;
 use oxetcd_e2e::record::ScriptSession;
@@ -25,11 +26,14 @@ struct Followed {
 impl Followed {
     /// Saves a first snapshot of `server`.
     fn new(server: &Server) -> Followed {
+        Followed::with_client(server, Etcdctl::new(&server.client_url()))
+    }
+
+    fn with_client(server: &Server, etcdctl: Etcdctl) -> Followed {
         let dir = TempDir::new("shadow");
         std::fs::create_dir(dir.join("snapshots")).unwrap();
         std::fs::create_dir(dir.join("scratch")).unwrap();
 
-        let etcdctl = Etcdctl::new(&server.client_url());
         let followed = Followed { dir, launch: server.launch().clone(), etcdctl };
         followed.save_snapshot();
         followed
@@ -291,7 +295,81 @@ async fn first_hash_covers_the_backlog() {
     let shadow = Shadow::spawn(&followed, &[], &["--hash-interval=24h"]);
     wait_until("a hash", || (shadow.agreements("hash") > 0.0).then_some(()));
     assert!(shadow.metric("compared_entries_total{kind=\"Put\"}") >= PUTS as f64);
-    shadow.finish(0);
+    let report = shadow.finish(0);
+    assert!(report.contains("Keys compared: 100% ("), "{report}");
+}
+
+#[test]
+fn shadow_reports_the_share_of_keys_that_its_ranges_have_compared() {
+    let dir = TempDir::new("shadow-share");
+    let Some(server) = start_go("3.7", &dir) else { return };
+    let etcdctl = Etcdctl::new(&server.client_url());
+    for key in ["a", "b", "c", "d"] {
+        etcdctl.ok(&format!("put {key} value"));
+    }
+    let followed = Followed::new(&server);
+
+    // Each range has one key, so ten ranges repeat some.
+    let flags = ["--hash-interval=0", "--range-limit=1"];
+    let shadow = Shadow::spawn(&followed, &[], &flags);
+    wait_until("ten ranges", || (shadow.agreements("range") >= 10.0).then_some(()));
+    let report = shadow.finish(3);
+    assert!(report.contains("Keys compared: 100% (4 of 4)."), "{report}");
+
+    let shadow = Shadow::start(&followed, &[], &["--hash-interval=0", "--range-limit=0"]);
+    let report = shadow.finish(0);
+    assert!(report.contains("Keys compared: 0% (0 of 4)."), "{report}");
+    assert!(report.contains("To compare all keys"), "{report}");
+}
+
+#[test]
+fn shadow_logs_in_although_it_has_a_client_certificate() {
+    let Some(go) = go_etcd("3.7") else { return };
+    let dir = TempDir::new("shadow-certificate");
+    let ca = TestCa::new(dir.path(), "ca");
+    let pair = ca.issue(&CertSpec::both("member", "not-a-user", &["127.0.0.1"]));
+
+    let [cert, key] = pair.flags("cert-file", "key-file");
+    let trust = format!("--trusted-ca-file={}", ca.file());
+    let launch = Launch::new(&go, &dir.join("data")).with_tls(true, false);
+    let server = launch.with_flags(&[&cert, &key, &trust, "--client-cert-auth"]).start();
+
+    let [cert, key] = pair.flags("cert", "key");
+    let flags: [&str; 4] = [&cert, &key, &format!("--cacert={}", ca.file()), "--user=root:pw"];
+    let etcdctl = Etcdctl::new(&server.client_url()).with(&flags.join(" "));
+    for line in ["user add root:pw", "user grant-role root root", "auth enable"] {
+        etcdctl.ok(line);
+    }
+
+    let followed = Followed::with_client(&server, etcdctl);
+    let shadow = Shadow::start(&followed, &[], &flags);
+    shadow.wait_for_more(&followed, "hash");
+    assert!(shadow.finish(0).contains("agreed with Go etcd"));
+}
+
+#[test]
+fn shadow_beside_oxetcd_claims_no_agreement_with_go() {
+    let dir = TempDir::new("shadow-oxetcd");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let shadow = Shadow::start(&Followed::new(&server), &[], &[]);
+
+    let report = shadow.finish(3);
+    assert!(report.contains("The member runs oxetcd") && !report.contains("agreed"), "{report}");
+}
+
+#[test]
+fn shadow_notices_that_its_member_has_been_migrated() {
+    let dir = TempDir::new("shadow-migrated");
+    let Some(server) = start_go("3.7", &dir) else { return };
+    let followed = Followed::new(&server);
+    let shadow = Shadow::start(&followed, &[], &[]);
+
+    server.stop();
+    let _server = followed.launch.clone().with_binary(&oxetcd_binary()).start();
+    shadow.wait_for_more(&followed, "range");
+
+    let report = shadow.finish(3);
+    assert!(report.contains("The member runs oxetcd"), "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

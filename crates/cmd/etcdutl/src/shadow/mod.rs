@@ -213,12 +213,14 @@ impl Shadow<'_> {
 
     /// Follows the member until a signal, the end of `--duration` or an error. Prints the report.
     fn run(mut self, is_interrupted: &AtomicBool) -> Result<(), Exit> {
+        self.identify_member().map_err(Exit::error)?;
+
         self.snapshots.scan();
         let mut state = self.start_run(LogIndex(0))?;
         if matches!(state, State::Waiting(LogIndex(0))) {
             let path = self.settings.snapshot.display();
             return Err(Exit::error(format!(
-                "{path} has no usable snapshot; save one with `etcdctl snapshot save`"
+                "{path} has no usable snapshot; save one with `etcdctl snapshot save FILE`"
             )));
         }
 
@@ -231,6 +233,17 @@ impl Shadow<'_> {
             (0, _) => Ok(()),
             (code, _) => Err(Exit::code(code)),
         }
+    }
+
+    /// Notes whether the member is oxetcd, and warns the first time that it is.
+    fn identify_member(&mut self) -> Result<(), client::Error> {
+        let is_oxetcd = self.link.runtime.block_on(observer::is_oxetcd(&self.link.client))?;
+
+        if is_oxetcd && !self.report.is_member_oxetcd {
+            self.report.is_member_oxetcd = true;
+            eprint_line("Warning: the member runs oxetcd, so this is no comparison with Go etcd");
+        }
+        Ok(())
     }
 
     fn follow(&mut self, state: &mut State, is_interrupted: &AtomicBool) -> Result<(), Exit> {
@@ -271,6 +284,12 @@ impl Shadow<'_> {
         };
         let commit = observer::commit_index(&status);
         let received = Instant::now();
+
+        // The member may have been migrated since the start.
+        if self.identify_member().is_err() {
+            self.report.is_member_unreachable = true;
+            return Ok(());
+        }
 
         if let State::Following(run, _) = state
             && let Err(gap) = run.check_commit(commit)
@@ -386,6 +405,7 @@ impl Shadow<'_> {
 
             let applied = &run.latest().applied;
             let start = LogPosition { term: applied.term(), index: applied.index() };
+            self.report.coverage.record(0, observer::count_keys(applied));
             eprint_line(format!("Starting from {} at entry {}", path.display(), start.index));
 
             return Ok(match Follower::new(RealDisk::shared(), &self.settings.wal_dir, start) {
@@ -512,7 +532,7 @@ impl Shadow<'_> {
             report.position.compared = run.compared();
             report.peak_disk_bytes = report.peak_disk_bytes.max(run.latest().applied.file_len());
         }
-        let resident_bytes = platform::resident_bytes().unwrap_or(0);
+        let resident_bytes = platform::resident_bytes(u64::MAX).unwrap_or(0);
         report.peak_memory_bytes = report.peak_memory_bytes.max(resident_bytes);
 
         self.link.latest.send_replace(run.map(|run| run.latest().clone()));

@@ -1,5 +1,5 @@
-//! The shadow's requests to the member: Status, serializable ranges, HashKV and one watch. None of
-//! them adds an entry to the log.
+//! The shadow's requests to the member: Status, serializable ranges, HashKV and one watch. Only a
+//! login adds an entry to the log.
 //!
 //! They run on a thread of their own, so that a slow member does not keep the shadow from following
 //! the WAL.
@@ -7,10 +7,11 @@
 use super::settings::Load;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, KeyValue};
+use api::pb::oxetcdpb::LimitsRequest;
 use api::version::Version;
 use api::{Identity, LogIndex, Revision};
 use bytes::Bytes;
-use client::Client;
+use client::{Client, Code};
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,12 +74,16 @@ pub struct Sample {
     /// Whether the member was still at that revision. The entries after the revision's own have
     /// then written nothing there either.
     pub is_current: bool,
+    /// Number of keys at that revision.
+    pub total_keys: u64,
     pub result: SampleResult,
 }
 
 pub enum SampleResult {
     SameRange {
         keys: usize,
+        /// Number of keys in the equal ranges since the first key, including this range.
+        swept_keys: u64,
     },
     DifferentRange {
         ours: Option<KeyValue>,
@@ -93,7 +98,17 @@ pub enum SampleResult {
 
 /// Returns a client for the endpoint that belongs to `member`, and checks that it may read.
 pub async fn connect(config: client::Config, member: Identity) -> Result<Client, String> {
-    let client = Client::new(&config).map_err(|e| e.to_string())?;
+    let unreachable = |reasons: String| {
+        format!(
+            "cannot reach member {:x}; check --endpoints, and pass the TLS files and the user that \
+             etcdctl needs{reasons}",
+            member.member_id
+        )
+    };
+
+    // Log in now, because the member takes a request without a token for the certificate's user.
+    let connected = Client::connect(config.clone()).await;
+    let client = connected.map_err(|e| unreachable(format!("\n{e}")))?;
 
     let mut reasons = String::new();
     for endpoint in &config.endpoints {
@@ -114,11 +129,22 @@ pub async fn connect(config: client::Config, member: Identity) -> Result<Client,
         reasons += &format!("\n{endpoint}: {reason}");
     }
 
-    Err(format!(
-        "cannot reach member {:x}; check --endpoints, and pass the TLS files and the user that \
-         etcdctl needs{reasons}",
-        member.member_id
-    ))
+    Err(unreachable(reasons))
+}
+
+/// Returns whether the member is oxetcd. Its status does not say, but only oxetcd has this method.
+pub async fn is_oxetcd(client: &Client) -> Result<bool, client::Error> {
+    match client.send(LimitsRequest {}).await {
+        Err(client::Error::Rpc { code: Code::Unimplemented, .. }) => Ok(false),
+        Err(e) if !e.is(&api::Error::PermissionDenied) => Err(e),
+        _ => Ok(true),
+    }
+}
+
+/// Returns the number of keys at the latest revision of `state`.
+pub fn count_keys(state: &Applied) -> u64 {
+    let all = pb::RangeRequest { count_only: true, ..range_at(ZERO, ZERO, state.revision()) };
+    state.range(&all).map_or(0, |all| all.count as u64)
 }
 
 /// Requests the status, and checks that the response is from `member`.
@@ -151,6 +177,13 @@ pub fn range_at(key: Bytes, range_end: Bytes, revision: Revision) -> pb::RangeRe
     }
 }
 
+/// The progress of the sampled ranges through all keys.
+struct Sweep {
+    next_key: Bytes,
+    /// Number of keys before `next_key` that were equal.
+    keys: u64,
+}
+
 pub struct Observer {
     pub client: Client,
     pub member: Identity,
@@ -173,7 +206,7 @@ impl Observer {
     }
 
     async fn sample(&self, is_caught_up: watch::Sender<bool>) {
-        let mut next_key = ZERO;
+        let mut sweep = Sweep { next_key: ZERO, keys: 0 };
         let mut last_hash: Option<Instant> = None;
         let mut pause = Duration::ZERO;
 
@@ -205,7 +238,7 @@ impl Observer {
             if let Some((ours, theirs)) = pair
                 && theirs.raft_applied_index >= ours.applied.index().0
             {
-                let result = self.compare_range(&ours, &mut next_key).await;
+                let result = self.compare_range(&ours, &mut sweep).await;
                 self.report(&ours, &theirs, "Range", result);
 
                 // Hashes are rare, so one should cover all entries that the shadow can apply now.
@@ -247,21 +280,26 @@ impl Observer {
             index: ours.applied.index(),
             revision,
             is_current: theirs.header.is_some_and(|header| header.revision == revision.0),
+            total_keys: count_keys(&ours.applied),
             result,
         })));
     }
 
-    /// Compares the keys from `next_key` on, and moves it past them. Consecutive ranges adjoin, so
+    /// Compares the next keys of `sweep`, and moves it past them. Consecutive ranges adjoin, so
     /// they also find keys that only the member has.
     async fn compare_range(
         &self,
         ours: &Published,
-        next_key: &mut Bytes,
+        sweep: &mut Sweep,
     ) -> Result<Option<SampleResult>, client::Error> {
         if self.load.range_bytes == 0 {
             return Ok(None);
         }
 
+        let next_key = &mut sweep.next_key;
+        if *next_key == ZERO {
+            sweep.keys = 0;
+        }
         while ours.unsafe_keys.contains_key(next_key) {
             *next_key = [next_key, &ZERO[..]].concat().into();
         }
@@ -273,7 +311,10 @@ impl Observer {
 
         let keys = expected.kvs.len().max(actual.kvs.len());
         Ok(Some(match (0..keys).find(|n| expected.kvs.get(*n) != actual.kvs.get(*n)) {
-            None => SampleResult::SameRange { keys },
+            None => {
+                sweep.keys += keys as u64;
+                SampleResult::SameRange { keys, swept_keys: sweep.keys }
+            }
             Some(n) => SampleResult::DifferentRange {
                 ours: expected.kvs.get(n).cloned(),
                 theirs: actual.kvs.get(n).cloned(),
@@ -315,9 +356,7 @@ impl Observer {
         last_hash: &mut Option<Instant>,
     ) -> Result<Option<SampleResult>, client::Error> {
         // Without a live key, Go etcd's hash depends on how far its compaction has come.
-        let all_keys =
-            pb::RangeRequest { count_only: true, ..range_at(ZERO, ZERO, ours.revision()) };
-        if !ours.range(&all_keys).is_ok_and(|all| all.count > 0) {
+        if count_keys(&ours) == 0 {
             return Ok(None);
         }
 

@@ -76,9 +76,35 @@ pub struct Position {
     pub is_waiting_for_snapshot: bool,
 }
 
+/// The largest share of the keys that one hash, or one pass of the ranges, has found equal.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Coverage {
+    compared: u64,
+    total: u64,
+}
+
+impl Coverage {
+    /// Records that `compared` of the `total` keys were equal, unless a larger share has been.
+    pub fn record(&mut self, compared: u64, total: u64) {
+        // Keys may have been deleted since they were compared.
+        let latest = Coverage { compared: compared.min(total), total };
+        if latest.percent() >= self.percent() {
+            *self = latest;
+        }
+    }
+
+    /// Returns the share, rounded down.
+    fn percent(self) -> u64 {
+        100 * self.compared / self.total.max(1)
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Report {
     pub version: Option<Version>,
+    /// Whether the member ran oxetcd at the start or at the end.
+    pub is_member_oxetcd: bool,
+    pub coverage: Coverage,
     pub position: Position,
     kinds: BTreeMap<KindName, KindCounts>,
     pub events: u64,
@@ -122,7 +148,9 @@ impl Report {
         let Position { committed, compared, .. } = self.position;
 
         if self.unexplained() > 0 {
-            (1, "oxetcd differs from Go etcd. See \"Differences\" in docs/operations/shadow.md.")
+            (1, "oxetcd differs from the member. See \"Differences\" in docs/operations/shadow.md.")
+        } else if self.is_member_oxetcd {
+            (EXIT_INCOMPLETE, "The member runs oxetcd, so this was no comparison with Go etcd.")
         } else if self.is_wal_stale {
             (
                 EXIT_INCOMPLETE,
@@ -164,13 +192,16 @@ impl Report {
     pub fn summary(&self, elapsed: Duration, shows_data: bool) -> String {
         let version =
             self.version.map_or("of unknown version".into(), |version| version.to_string());
+        let server = if self.is_member_oxetcd { "oxetcd with the API of etcd" } else { "Go etcd" };
         let mut text = format!(
-            "oxetcd {} followed etcd {version} for {}.\n\n",
+            "oxetcd {} followed {server} {version} for {}.\n\n\
+             The shadow applies each request in the member's log. It counts as compared once\n\
+             its effect has been checked against the member. A dash means never checked.\n\n",
             env!("CARGO_PKG_VERSION"),
             format_duration(Duration::from_secs(elapsed.as_secs()))
         );
 
-        let _ = writeln!(text, "{:<26}{:>12}{:>12}", "Entries", "applied", "compared");
+        let _ = writeln!(text, "{:<26}{:>12}{:>12}", "Request", "applied", "compared");
         for (kind, KindCounts { applied, compared }) in &self.kinds {
             let is_comparable = kind.scope() != Scope::NotCompared;
             let compared = if is_comparable { compared.to_string() } else { "-".into() };
@@ -180,10 +211,18 @@ impl Report {
         let Position { committed, compared, applied, .. } = self.position;
         let _ = write!(
             text,
-            "\nEqual watch events: {}; ranges: {} ({} keys); hashes: {}.\n\
-             Snapshot files with equal leases, users and roles: {}.\n\
-             Entries at the end that are not yet compared: {}. Failed requests: {}.\n\
+            "\nKeys compared: {}% ({} of {}).\n\
+             Checks that gave the same result as the member:\n  \
+               changes of a key, seen by a watch: {}\n  \
+               reads of a range of keys: {} ({} keys, counting repeats)\n  \
+               hashes of all keys and their history: {}\n  \
+               leases, users and roles of a later snapshot file: {}\n\
+             Latest log entries that are not yet compared: {}.\n\
+             Failed requests from the shadow to the member: {}.\n\
              Applying took {} of CPU time, {} of memory and {} of disk.\n\n",
+            self.coverage.percent(),
+            self.coverage.compared,
+            self.coverage.total,
             self.events,
             self.ranges,
             self.range_keys,
@@ -196,6 +235,10 @@ impl Report {
             format_bytes(self.peak_disk_bytes),
         );
 
+        if self.coverage.compared < self.coverage.total {
+            text += "To compare all keys, run the shadow for longer, or allow a hash with \
+                     --hash-interval.\n";
+        }
         if self.snapshots == 0 {
             text += "Leases, users and roles were not compared, because no later snapshot file \
                      appeared in --snapshot.\n";
@@ -262,5 +305,25 @@ impl Report {
             &single(self.failed_requests),
         );
         text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn coverage_is_the_largest_share_rounded_down() {
+        let mut report = Report::default();
+        for (compared, total, expected) in [
+            (0, 0, "0% (0 of 0)"),
+            (999, 1000, "99% (999 of 1000)"),
+            (500, 1000, "99% (999 of 1000)"),
+            (1000, 800, "100% (800 of 800)"),
+        ] {
+            report.coverage.record(compared, total);
+            let summary = report.summary(Duration::ZERO, false);
+            assert!(summary.contains(&format!("Keys compared: {expected}.")), "{summary}");
+        }
     }
 }

@@ -296,9 +296,10 @@ impl Run {
         }
 
         match sample.result {
-            SampleResult::SameRange { keys } => {
+            SampleResult::SameRange { keys, swept_keys } => {
                 report.ranges += 1;
                 report.range_keys += keys as u64;
+                report.coverage.record(swept_keys, sample.total_keys);
             }
             SampleResult::DifferentRange { ours, theirs } => {
                 return Err(self.locate(
@@ -311,6 +312,7 @@ impl Run {
             }
             SampleResult::SameHash { compacted } => {
                 report.hashes += 1;
+                report.coverage.record(sample.total_keys, sample.total_keys);
                 self.hashed = match sample.is_current {
                     true => sample.index,
                     false => self.journal.entry_of(sample.revision).unwrap_or(self.hashed),
@@ -375,7 +377,7 @@ impl Run {
         };
 
         let what = format!("{source} differs at revision {revision}");
-        let data = format!("oxetcd has {ours:?}, and Go etcd has {theirs:?}");
+        let data = format!("oxetcd has {ours:?}, and the member has {theirs:?}");
         let mut difference = Difference::new(what, data, self.journal.suspects(indexes));
 
         // One deliberate case among the suspects of many revisions is no explanation.
