@@ -15,3 +15,4 @@ mod hints;
 mod incidents;
 mod mistakes;
 mod shadow;
+mod suggestions;
