@@ -1,8 +1,8 @@
 //! A TCP proxy that can simulate an outage by closing existing connections and immediately closing
-//! new ones, or a slow link by delaying data.
+//! new ones, a slow link by delaying data, or an HTTP proxy that responds by itself.
 
 use crate::rng::Rng;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -23,6 +23,10 @@ struct State {
     /// See [`Forwarder::drop_response_to`].
     last_request: Option<Vec<u8>>,
     delay: Option<Delay>,
+    /// See [`Forwarder::respond_with`].
+    status: Option<u16>,
+    /// The first lines of the requests that have received `status`.
+    intercepted: Vec<String>,
 }
 
 /// Draws the time for which the next chunk of a connection is held back.
@@ -86,9 +90,26 @@ impl Forwarder {
         with(&self.state, |state| state.last_request = Some(request));
     }
 
-    /// Resumes forwarding new connections.
+    /// Responds to each HTTP/1 request with `status` and no body, instead of forwarding it, until
+    /// `open` is called. Responses that have begun are not interrupted.
+    pub fn respond_with(&self, status: u16) {
+        with(&self.state, |state| {
+            state.status = Some(status);
+            state.intercepted.clear();
+        });
+    }
+
+    /// Returns whether a request that begins with `start` has received the latest such status.
+    pub fn has_responded_to(&self, start: &str) -> bool {
+        with(&self.state, |state| state.intercepted.iter().any(|line| line.starts_with(start)))
+    }
+
+    /// Resumes forwarding.
     pub fn open(&self) {
-        with(&self.state, |state| state.cut = false);
+        with(&self.state, |state| {
+            state.cut = false;
+            state.status = None;
+        });
     }
 }
 
@@ -101,7 +122,29 @@ impl Drop for Forwarder {
     }
 }
 
-fn forward(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> {
+/// One direction of a connection. It ends at a request to which the proxy responds by itself.
+struct Source {
+    stream: TcpStream,
+    is_client: bool,
+    state: Arc<Mutex<State>>,
+}
+
+impl Read for Source {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.stream.read(buffer)?;
+        let status = with(&self.state, |state| state.status);
+        let Some(status) = status.filter(|_| self.is_client) else { return Ok(len) };
+
+        let response = format!("HTTP/1.1 {status} Proxy\r\nContent-Length: 0\r\n\r\n");
+        self.stream.write_all(response.as_bytes())?;
+
+        let line = String::from_utf8_lossy(&buffer[..len]).lines().next().map(str::to_owned);
+        with(&self.state, |state| state.intercepted.extend(line));
+        Ok(0)
+    }
+}
+
+fn forward(client: TcpStream, to: &str, state: &Arc<Mutex<State>>) -> io::Result<()> {
     let server = TcpStream::connect(to)?;
     let both = [client.try_clone()?, server.try_clone()?];
     let is_cut = with(state, |state| {
@@ -113,7 +156,9 @@ fn forward(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> 
     }
     let delay = with(state, |state| state.delay);
     if !is_cut {
-        for (mut from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
+        let requests = (client.try_clone()?, server.try_clone()?, true);
+        for (stream, mut to, is_client) in [requests, (server, client, false)] {
+            let mut from = Source { stream, is_client, state: state.clone() };
             std::thread::spawn(move || {
                 // Close both directions when either ends, because no test client half-closes its
                 // connection.
@@ -122,15 +167,15 @@ fn forward(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> 
                     None => io::copy(&mut from, &mut to).map(drop),
                 };
                 drop(to.shutdown(Shutdown::Both));
-                drop(from.shutdown(Shutdown::Both));
+                drop(from.stream.shutdown(Shutdown::Both));
             });
         }
     }
     Ok(())
 }
 
-fn copy_late(from: &mut TcpStream, to: &mut TcpStream, delay: Delay) -> io::Result<()> {
-    let seed = from.local_addr()?.port() ^ from.peer_addr()?.port();
+fn copy_late(from: &mut Source, to: &mut TcpStream, delay: Delay) -> io::Result<()> {
+    let seed = from.stream.local_addr()?.port() ^ from.stream.peer_addr()?.port();
     let mut rng = Rng::new(seed.into());
     to.set_nodelay(true)?;
 

@@ -5,7 +5,7 @@
 //! messages.
 
 use api::version::{MIN_CLUSTER, SERVER, Version};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 pub(crate) const SERVER_FROM: HeaderName = HeaderName::from_static("x-server-from");
 pub(crate) const SERVER_VERSION: HeaderName = HeaderName::from_static("x-server-version");
@@ -16,6 +16,8 @@ pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 
 /// The error message for a raft message that is addressed to another member.
 pub(crate) const MISMATCH_MEMBER: &str = "cannot process message to mismatch member";
+/// The error message for a raft message from a removed member.
+pub(crate) const REMOVED_MEMBER: &str = "cannot process message from removed member";
 pub(crate) const INCOMPATIBLE_VERSION: &str = "incompatible version";
 pub(crate) const CLUSTER_ID_MISMATCH: &str = "cluster ID mismatch";
 
@@ -48,6 +50,22 @@ pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(
         return Err(CheckError::Precondition(CLUSTER_ID_MISMATCH));
     }
     Ok(())
+}
+
+/// Checks that a response has the cluster ID header, and is therefore not a proxy's. Members of
+/// all versions send it for raft messages, streams, members, promotions, downgrades and hashes,
+/// except when a hash request fails.
+pub(crate) fn from_member(status: StatusCode, headers: &HeaderMap) -> Result<(), String> {
+    if headers.contains_key(CLUSTER_ID) { Ok(()) } else { Err(not_from_member(status)) }
+}
+
+/// Describes a response that may be a proxy's. It omits the body, because callers search errors for
+/// the texts of TLS failures and timeouts.
+pub(crate) fn not_from_member(status: StatusCode) -> String {
+    format!(
+        "http status {} is not from a running etcd member; check the peer URL and any proxy",
+        status.as_u16()
+    )
 }
 
 /// Returns whether the peer version in the response `headers` supports streams (Go etcd's

@@ -4,8 +4,10 @@
 //! Each function sends one request to one URL, with a timeout. The caller chooses the URLs and
 //! handles retries.
 
-use crate::check::{CLUSTER_ID_MISMATCH, parse_hex};
-use crate::endpoints::{self, COMPACTED, FUTURE_REV, LEARNER_NOT_READY, MEMBER_NOT_LEARNER};
+use crate::check::{CLUSTER_ID_MISMATCH, from_member, parse_hex};
+use crate::endpoints::{
+    self, COMPACTED, FUTURE_REV, LEARNER_NOT_READY, LEASE_NOT_FOUND, MEMBER_NOT_LEARNER,
+};
 use crate::http::{Dialer, HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
 use crate::io::Connector;
 use crate::local::{HashKv, LeaseInfo, MemberInfo, PeerIdentity};
@@ -69,7 +71,7 @@ pub struct PeerClient {
     idle: Arc<Mutex<Vec<HttpClient>>>,
 }
 
-/// The versions in a `/version` response. Missing fields are empty.
+/// The versions in a `/version` response. Only `server` is required; missing fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Versions {
     pub server: String,
@@ -79,13 +81,22 @@ pub struct Versions {
 
 pub(crate) struct BufferedResponse {
     pub status: StatusCode,
-    headers: HeaderMap,
+    pub headers: HeaderMap,
     pub body: Bytes,
 }
 
 impl BufferedResponse {
     fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
+    }
+
+    /// Returns whether the body is exactly `text`, as Go's `http.Error` writes it.
+    pub fn is_error(&self, text: &str) -> bool {
+        self.body.trim_ascii_end() == text.as_bytes()
+    }
+
+    fn check_from_member(&self) -> Result<(), String> {
+        from_member(self.status, &self.headers)
     }
 
     pub fn unexpected(&self, context: &str) -> PeerError {
@@ -201,7 +212,7 @@ pub async fn members_if_joined(
 ) -> Result<Option<(ClusterId, Vec<MemberInfo>)>, PeerError> {
     let request = request(Method::GET, "/members", OutgoingBody::empty())?;
     let response = client.send(url, request, MEMBERS_MAX).await?;
-    if response.status == StatusCode::SERVICE_UNAVAILABLE && response.text().trim_end() == NO_DATA {
+    if response.status == StatusCode::SERVICE_UNAVAILABLE && response.is_error(NO_DATA) {
         return Ok(None);
     }
 
@@ -234,6 +245,8 @@ pub async fn post_message(
     let request = with_header(request, CONTENT_TYPE, "application/protobuf")?;
 
     let response = client.send(url, request, RESPONSE_MAX).await?;
+    response.check_from_member()?;
+
     match response.status {
         StatusCode::NO_CONTENT => Ok(()),
         _ => Err(response.unexpected("raft message rejected")),
@@ -250,7 +263,7 @@ pub async fn versions(client: &PeerClient, url: &Url) -> Result<Versions, PeerEr
 
     let json: serde_json::Value =
         serde_json::from_slice(&response.body).map_err(|e| format!("{url}/version: {e}"))?;
-    if !json.is_object() {
+    if !json["etcdserver"].is_string() {
         return Err(response.unexpected("invalid version response"));
     }
 
@@ -269,6 +282,7 @@ pub async fn versions(client: &PeerClient, url: &Url) -> Result<Versions, PeerEr
 pub async fn downgrade_enabled(client: &PeerClient, url: &Url) -> Result<bool, PeerError> {
     let request = request(Method::GET, "/downgrade/enabled", OutgoingBody::empty())?;
     let response = client.send(url, request, RESPONSE_MAX).await?;
+    response.check_from_member()?;
 
     gocompat::parse_bool(&response.text()).map_err(|_| {
         response.unexpected("invalid downgrade status in response, expected true or false")
@@ -296,6 +310,8 @@ pub async fn promote(
     }
 
     let response = client.send(url, request, MEMBERS_MAX).await?;
+    response.check_from_member()?;
+
     let text = response.text();
     let rejection = match response.status {
         StatusCode::REQUEST_TIMEOUT => E::Timeout,
@@ -341,6 +357,7 @@ pub async fn hash_kv(
             E::ClusterIDMismatch
         }
         StatusCode::OK => {
+            response.check_from_member()?;
             return endpoints::parse_hash_kv(&response.body)
                 .ok_or_else(|| response.unexpected("invalid hash response"));
         }
@@ -403,8 +420,11 @@ async fn lease(
 
     let response = client.send(url, request, LEASE_RESPONSE_MAX).await?;
     match response.status {
+        // Lease responses have no header, but the callers find the lease's ID in the body.
         StatusCode::OK => Ok(response.body),
-        StatusCode::NOT_FOUND => Err(PeerError::Rejected(api::Error::LeaseNotFound)),
+        StatusCode::NOT_FOUND if response.is_error(LEASE_NOT_FOUND) => {
+            Err(PeerError::Rejected(api::Error::LeaseNotFound))
+        }
         // The leader may catch up on applying entries shortly, so this is retryable, as in Go etcd.
         StatusCode::REQUEST_TIMEOUT => {
             Err(PeerError::Failed(api::Error::TimeoutWaitAppliedIndex.to_string()))

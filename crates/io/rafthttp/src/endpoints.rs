@@ -28,7 +28,7 @@ pub(crate) const LEARNER_NOT_READY: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 const ID_NOT_FOUND: &str = "membership: ID not found";
 const NOT_CAUGHT_UP: &str = "waiting for node to catch up its applied index has timed out";
-const LEASE_NOT_FOUND: &str = "lease not found";
+pub(crate) const LEASE_NOT_FOUND: &str = "lease not found";
 const NOT_PRIMARY: &str = "not a primary lessor";
 /// Go etcd's v2-style response body for an unclassified error.
 const INTERNAL: &str = r#"{"message":"Internal Server Error"}"#;

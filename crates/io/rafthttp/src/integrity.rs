@@ -7,11 +7,13 @@
 //! | `POST /oxetcd/v1/database` | a database snapshot, or status 409 and the reason |
 //! | `GET /oxetcd/v1/inspection` | an `oxetcdpb.Inspection`, or status 409 and the reason |
 
-use crate::client::{PeerClient, PeerError, request};
+use crate::check::not_from_member;
+use crate::client::{PeerClient, PeerError, request, versions};
 use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, format_error, next_chunk, read_body};
 use crate::serve::{Body, PeerResponse, RequestHandler, error, not_allowed, plain};
 use crate::url::Url;
 use bytes::Bytes;
+use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, Request, StatusCode};
 use hyper::body::Incoming;
 use tokio::time::timeout;
@@ -23,13 +25,19 @@ pub(crate) const INSPECTION: &str = "/oxetcd/v1/inspection";
 const INSPECTION_MAX: usize = 8 << 20;
 /// Maximum size of a request for the database, in bytes.
 const REQUEST_MAX: usize = 4096;
+/// The magic number of a bbolt file, and its offset after the header of the first page.
+const MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
+const MAGIC_OFFSET: usize = 16;
+
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const PROTOBUF: HeaderValue = HeaderValue::from_static("application/protobuf");
 
 /// Responds to a request for `status`.
 pub(crate) fn status_response(request: &Request<Incoming>, status: Bytes) -> PeerResponse {
     if request.method() != Method::GET {
         return not_allowed(Some("GET"));
     }
-    plain(StatusCode::OK, HeaderValue::from_static("application/json"), status)
+    plain(StatusCode::OK, JSON, status)
 }
 
 impl RequestHandler {
@@ -58,9 +66,8 @@ impl RequestHandler {
             return not_allowed(Some("GET"));
         }
 
-        let content_type = HeaderValue::from_static("application/protobuf");
         match self.shared.local.inspection().await.unwrap_or(Err(api::Error::Stopped)) {
-            Ok(body) => plain(StatusCode::OK, content_type, body),
+            Ok(body) => plain(StatusCode::OK, PROTOBUF, body),
             Err(e) => error(StatusCode::CONFLICT, e.message()),
         }
     }
@@ -74,24 +81,31 @@ pub async fn inspection(client: &PeerClient, url: &Url) -> Result<Bytes, PeerErr
     let request = request(Method::GET, INSPECTION, OutgoingBody::empty())?;
     let response = client.send(url, request, INSPECTION_MAX).await?;
 
+    // The body proves nothing, because even an empty one is a valid message.
+    let is_protobuf = response.headers.get(CONTENT_TYPE) == Some(&PROTOBUF);
     match response.status {
-        StatusCode::OK => Ok(response.body),
+        StatusCode::OK if is_protobuf => Ok(response.body),
         _ => Err(response.unexpected("the peer cannot be inspected")),
     }
 }
 
-/// Fetches the status of the process at `url`. Returns `None` if it is Go etcd.
+/// Fetches the status of the process at `url`, which the caller must decode before it trusts the
+/// response. Returns `None` if it is Go etcd.
 ///
 /// # Errors
-/// Fails if the request fails.
+/// Fails if the request fails, or if neither oxetcd nor Go etcd has responded.
 pub async fn status(client: &PeerClient, url: &Url) -> Result<Option<Bytes>, PeerError> {
     let request = request(Method::GET, STATUS, OutgoingBody::empty())?;
     let response = client.send(url, request, RESPONSE_MAX).await?;
 
     match response.status {
         StatusCode::OK => Ok(Some(response.body)),
-        StatusCode::NOT_FOUND => Ok(None),
-        _ => Err(response.unexpected("invalid status response")),
+        // Proxies that are written in Go send the same text, but report no etcd version.
+        StatusCode::NOT_FOUND if response.is_error("404 page not found") => {
+            versions(client, url).await?;
+            Ok(None)
+        }
+        other => Err(not_from_member(other).into()),
     }
 }
 
@@ -99,7 +113,8 @@ pub async fn status(client: &PeerClient, url: &Url) -> Result<Option<Bytes>, Pee
 /// The client's timeout applies to each part.
 ///
 /// # Errors
-/// Fails if the peer refuses, the transfer is interrupted, or `write` returns `false`.
+/// Fails if the peer refuses, the transfer is interrupted or is no database, or `write` returns
+/// `false`. The caller must then discard what it has written.
 pub async fn database(
     client: &PeerClient,
     url: &Url,
@@ -118,13 +133,20 @@ pub async fn database(
         return Err(String::from_utf8_lossy(&text).trim().to_owned().into());
     }
 
+    let mut start: Vec<u8> = Vec::new();
     while let Some(chunk) =
         timeout(client.timeout, next_chunk(&mut body)).await.map_err(timed_out)?
     {
         let chunk = chunk.map_err(|e| format_error(&e))?;
+        start.extend(chunk.iter().take(MAGIC_OFFSET + MAGIC.len() - start.len()));
+
         if !write(&chunk) {
             return Err("the download was canceled".to_owned().into());
         }
+    }
+
+    if start.get(MAGIC_OFFSET..) != Some(&MAGIC) {
+        return Err(not_from_member(head.status).into());
     }
     Ok(())
 }

@@ -47,6 +47,8 @@
 //! * Nothing that this transport sends may crash a Go member. Statuses 403 and 410 are only used
 //!   for removed members or misaddressed messages, a stream is never idle for 5 s, and a msgapp
 //!   stream starts with a full message.
+//! * A proxy may respond in a peer's place, so a status alone proves nothing. A response counts
+//!   only with etcd's header, its exact text, or a body that only etcd sends.
 //! * No input may crash this member: all input is subject to limits and deadlines.
 
 mod bulk;

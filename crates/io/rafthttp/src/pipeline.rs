@@ -1,7 +1,9 @@
 //! Sends each raft message as a separate `POST /raft`. This is the fallback while no stream is
 //! connected (rafthttp's `pipeline.go`).
 
-use crate::check::{CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MISMATCH_MEMBER};
+use crate::check::{
+    CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MISMATCH_MEMBER, REMOVED_MEMBER, from_member,
+};
 use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
 use crate::link::Link;
 use crate::url::Url;
@@ -27,7 +29,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The error of a POST to a peer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PostError {
-    /// The peer responded with status 403: this member was removed from the cluster.
+    /// The peer responded that this member was removed from the cluster.
     Removed,
     Other(String),
 }
@@ -142,18 +144,22 @@ pub(crate) async fn check_post_response(
     url: &Url,
     response: Response<Incoming>,
 ) -> Result<(), PostError> {
-    let status = response.status();
-    let body = read_body(response.into_body(), RESPONSE_MAX).await?;
+    let (head, body) = response.into_parts();
+    let body = read_body(body, RESPONSE_MAX).await?;
+    let text = String::from_utf8_lossy(&body);
 
-    match status {
+    // Only the text shows a removal, because proxies send 403 too, and so does a different member
+    // that now listens at the peer's address.
+    if head.status == StatusCode::FORBIDDEN && text.contains(REMOVED_MEMBER) {
+        return Err(PostError::Removed);
+    }
+    from_member(head.status, &head.headers)?;
+
+    match head.status {
         StatusCode::NO_CONTENT => Ok(()),
-        // This 403 means that a different member now listens at the peer's address, perhaps
-        // replacing a removed one. Unlike other 403s, it does not mean that the local member was
-        // removed.
-        StatusCode::FORBIDDEN if String::from_utf8_lossy(&body).contains(MISMATCH_MEMBER) => {
+        StatusCode::FORBIDDEN if text.contains(MISMATCH_MEMBER) => {
             Err(PostError::Other(MISMATCH_MEMBER.to_owned()))
         }
-        StatusCode::FORBIDDEN => Err(PostError::Removed),
         StatusCode::PRECONDITION_FAILED => Err(PostError::Other(precondition_error(link, &body))),
         other => {
             Err(PostError::Other(format!("unexpected http status {other} while posting to {url}")))

@@ -5,11 +5,11 @@
 //!      ┌────────────── at most ten dials a second ───────────────┐
 //!      ▼                                                         │
 //!    dial ─ 200 ─► decode until an error or the end ─────────────┤
-//!      ├─ 410 ─► this member was removed: fatal ─────────────────┤
+//!      ├─ a member's 410 ─► this member was removed: fatal ──────┤
 //!      └─ anything else ─► next URL ─────────────────────────────┘
 //! ```
 
-use crate::check::{hex, supports_streams};
+use crate::check::{from_member, hex, supports_streams};
 use crate::codec::{AppDecoder, CodecError, Frame, MessageDecoder};
 use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, format_error, next_chunk, read_body};
 use crate::link::Link;
@@ -104,6 +104,7 @@ async fn dial(link: &Link, kind: Kind) -> Result<Incoming, DialError> {
 async fn exchange(link: &Link, kind: Kind, url: &Url) -> Result<Incoming, DialError> {
     let mut client = HttpClient::with_timeouts(link.shared.dialer.clone(), link.shared.timeouts);
     let response = client.send(url, request(link, kind)?).await?;
+    from_member(response.status(), response.headers())?;
 
     match supports_streams(response.headers()) {
         Some(true) => {}

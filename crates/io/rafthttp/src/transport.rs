@@ -11,7 +11,8 @@
 
 use crate::bulk::BulkCounter;
 use crate::check::{
-    CLUSTER_ID, MIN_CLUSTER_VERSION, MISMATCH_MEMBER, PEER_URLS, SERVER_FROM, SERVER_VERSION, hex,
+    CLUSTER_ID, MIN_CLUSTER_VERSION, MISMATCH_MEMBER, PEER_URLS, REMOVED_MEMBER, SERVER_FROM,
+    SERVER_VERSION, hex,
 };
 use crate::http::Dialer;
 use crate::io::{Acceptor, BoxedIo, Connector, IO_TIMEOUT};
@@ -324,7 +325,7 @@ impl Shared {
                 removed_member_id = hex(message.from),
                 "rejected Raft message from removed member"
             );
-            return Err("cannot process message from removed member");
+            return Err(REMOVED_MEMBER);
         }
 
         if message.to != self.identity.member {

@@ -10,6 +10,7 @@ mod learners;
 mod leases;
 mod membership;
 mod priority;
+mod proxies;
 mod repair;
 mod replicas;
 mod replication;

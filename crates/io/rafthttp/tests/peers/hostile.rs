@@ -30,7 +30,8 @@ fn malformed_peer(body: &'static [u8]) -> (String, Arc<AtomicUsize>) {
                 }
 
                 count.fetch_add(1, Ordering::Relaxed);
-                let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.5\r\n\r\n");
+                let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.5\r\n");
+                let _ = stream.write_all(b"X-Etcd-Cluster-ID: c1\r\n\r\n");
                 let _ = stream.write_all(body);
                 let _ = stream.read(&mut request);
             });

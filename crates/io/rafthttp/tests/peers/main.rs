@@ -6,6 +6,7 @@ mod go_member;
 mod hostile;
 mod messaging;
 mod node;
+mod proxies;
 mod raw;
 mod rejections;
 mod snapshots;

@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 /// A database snapshot with pseudorandom content, so that no two chunks are equal.
-struct TestDbSnapshot {
+pub struct TestDbSnapshot {
     bytes: Vec<u8>,
     damaged: AtomicBool,
 }
 
 impl TestDbSnapshot {
-    fn new(len: usize) -> Arc<TestDbSnapshot> {
+    pub fn new(len: usize) -> Arc<TestDbSnapshot> {
         let bytes = (0..len).map(|i| (i.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
         Arc::new(TestDbSnapshot { bytes, damaged: AtomicBool::new(false) })
     }
@@ -41,7 +41,7 @@ impl DbSnapshotSource for TestDbSnapshot {
     }
 }
 
-fn message(from: u64, to: u64, index: u64) -> Message {
+pub fn message(from: u64, to: u64, index: u64) -> Message {
     let conf_state =
         ConfState { voters: vec![MemberId(from), MemberId(to)], ..ConfState::default() };
     let metadata = SnapshotMetadata { conf_state, index: LogIndex(index), term: Term(5) };
@@ -56,7 +56,7 @@ fn message(from: u64, to: u64, index: u64) -> Message {
     }
 }
 
-fn snapshot_report(event: &Event) -> Option<(u64, bool)> {
+pub fn snapshot_report(event: &Event) -> Option<(u64, bool)> {
     match event {
         Event::Snapshot(id, arrived) => Some((*id, *arrived)),
         _ => None,
@@ -195,7 +195,7 @@ fn snapshot_request_matches_go() {
             .concat()
     );
 
-    stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+    stream.write_all(b"HTTP/1.1 204 No Content\r\nX-Etcd-Cluster-ID: c1\r\n\r\n").unwrap();
     assert_eq!(node.member.wait("report", snapshot_report), (2, true));
 }
 
@@ -271,7 +271,7 @@ fn later_term_replaces_running_transfer() {
     }
 
     while raw::read_chunk(&mut second).is_some() {}
-    second.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+    second.write_all(b"HTTP/1.1 204 No Content\r\nX-Etcd-Cluster-ID: c1\r\n\r\n").unwrap();
     assert_eq!(node.member.wait("report", snapshot_report), (2, true));
     assert_eq!(node.member.events().iter().filter_map(snapshot_report).count(), 1);
 }

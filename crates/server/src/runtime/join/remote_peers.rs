@@ -326,7 +326,8 @@ mod tests {
                 let (mut stream, _) = listener.accept().unwrap();
                 let mut lines = BufReader::new(&stream).lines();
                 while !lines.next().unwrap().unwrap().is_empty() {}
-                write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}").unwrap();
+                let headers = "X-Etcd-Cluster-ID: 9\r\nConnection: close";
+                write!(stream, "HTTP/1.1 200 OK\r\n{headers}\r\n\r\n{body}").unwrap();
             }
         }
     }
