@@ -1,6 +1,7 @@
-//! Exports RPC spans to an OpenTelemetry collector over plaintext OTLP/gRPC, as Go etcd does with
+//! Exports RPC spans to an OpenTelemetry collector over OTLP/gRPC, as Go etcd does with
 //! `--enable-distributed-tracing`. Sampling follows the parent trace if there is one, and otherwise
-//! `--distributed-tracing-sampling-rate`.
+//! `--distributed-tracing-sampling-rate`. The connection uses TLS if the environment names a
+//! certificate.
 //!
 //! ```text
 //! RPC ─► queue (2048 spans, excess dropped) ─► SDK thread (every 5 s or 512 spans) ─► collector
@@ -8,7 +9,10 @@
 //!
 //! Spans contain keys, but no values or credentials.
 
+mod environment;
+
 use crate::config::Config;
+use environment::Environment;
 use grpc::{Attribute, CallTracer, Span, SpanOrigin};
 use hyper_util::rt::TokioIo;
 use member::Fatal;
@@ -18,23 +22,23 @@ use opentelemetry::trace::{
     TracerProvider as _,
 };
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::{self as otlp, SpanExporter, WithTonicConfig as _};
+use opentelemetry_otlp::{SpanExporter, WithExportConfig as _, WithTonicConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{self as sdk, Sampler, SdkTracer, SdkTracerProvider, SpanData};
+use rafthttp::BoxedIo;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tonic::Code;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Endpoint;
-use tracing::{debug, info, warn};
+use tracing::{debug, error, info, warn};
 
 /// Denominator of the sampling rate, which is given in spans per million.
 const MILLION: f64 = 1_000_000.0;
@@ -56,12 +60,24 @@ pub struct Collector {
 impl Collector {
     /// Creates the span exporter if tracing is enabled. It connects on the first export.
     ///
+    /// A certificate that cannot be used turns tracing off. Go etcd starts too, but then exports
+    /// the keys unencrypted.
+    ///
     /// # Errors
     /// The collector address is invalid, or the thread could not be spawned.
     pub fn from_config(config: &Config) -> Result<Option<Collector>, Fatal> {
         if !config.enable_distributed_tracing {
             return Ok(None);
         }
+
+        let environment = Environment::of_process();
+        let tls = match environment.tls() {
+            Ok(tls) => tls.map(Arc::new),
+            Err(error) => {
+                error!(error, "tracing is off; fix the OTEL_EXPORTER_OTLP_* TLS files and restart");
+                return Ok(None);
+            }
+        };
 
         let address = &config.distributed_tracing_address;
         let failed = |reason: String| {
@@ -75,10 +91,18 @@ impl Collector {
             let _entered = runtime.enter();
             let endpoint = Endpoint::from_shared(format!("http://{address}"))
                 .map_err(|e| failed(e.to_string()))?;
-            let endpoint = endpoint.timeout(export_timeout()).connect_timeout(export_timeout());
+
+            // The dialer adds TLS, so only the requests have the scheme `https`.
+            let scheme = if tls.is_some() { "https" } else { "http" };
+            let origin = http::Uri::try_from(format!("{scheme}://{address}"))
+                .map_err(|e| failed(e.to_string()))?;
+
+            let timeout = environment.export_timeout();
+            let endpoint = endpoint.origin(origin).timeout(timeout).connect_timeout(timeout);
             SpanExporter::builder()
                 .with_tonic()
-                .with_channel(endpoint.connect_with_connector_lazy(Dialer))
+                .with_timeout(timeout)
+                .with_channel(endpoint.connect_with_connector_lazy(Dialer { tls }))
                 .build()
         };
         let exporter = LoggingExporter {
@@ -96,10 +120,12 @@ impl Collector {
 
         // Create the tracer, which samples spans and exports them in batches.
         let root_sampler = sampler(config.distributed_tracing_sampling_rate);
+        let batches =
+            sdk::BatchSpanProcessor::builder(exporter).with_batch_config(environment.batches());
         let provider = SdkTracerProvider::builder()
-            .with_batch_exporter(exporter)
+            .with_span_processor(batches.build())
             .with_sampler(Sampler::ParentBased(Box::new(root_sampler)))
-            .with_resource(resource(config))
+            .with_resource(resource(config, &environment))
             .build();
         let tracer = provider.tracer("oxetcd");
 
@@ -140,21 +166,14 @@ impl Drop for Collector {
     }
 }
 
-/// Returns the span export timeout from the standard `OTEL_EXPORTER_OTLP_*TIMEOUT` environment
-/// variables. They are read here because the OTLP exporter applies them only to gRPC channels that
-/// it creates itself, and this module supplies its own.
-fn export_timeout() -> Duration {
-    let variables = [otlp::OTEL_EXPORTER_OTLP_TRACES_TIMEOUT, otlp::OTEL_EXPORTER_OTLP_TIMEOUT];
-    let millis = variables.iter().find_map(|name| std::env::var(name).ok()?.parse().ok());
-    millis.map_or(otlp::OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis)
+/// Opens connections to the OpenTelemetry collector as grpc-go does: through the proxy in
+/// `HTTPS_PROXY` if one applies to the address, and to port 443 if the address has no port.
+struct Dialer {
+    tls: Option<Arc<tls::Client>>,
 }
 
-/// Opens TCP connections to the OpenTelemetry collector as grpc-go does: through the proxy in
-/// `HTTPS_PROXY` if one applies to the address, and to port 443 if the address has no port.
-struct Dialer;
-
 impl Service<http::Uri> for Dialer {
-    type Response = TokioIo<TcpStream>;
+    type Response = TokioIo<BoxedIo>;
     type Error = io::Error;
     type Future = BoxFuture<Self::Response, io::Error>;
 
@@ -166,10 +185,17 @@ impl Service<http::Uri> for Dialer {
         let host = uri.host().unwrap_or_default();
         let port = uri.port_u16().unwrap_or(443);
         let authority = format!("{host}:{port}");
+        let host = gocompat::without_zone(host.trim_matches(['[', ']'])).to_owned();
+        let tls = self.tls.clone();
 
         Box::pin(async move {
             let stream = client::connect_tcp(&authority).await?;
             stream.set_nodelay(true)?;
+
+            let stream: BoxedIo = match tls {
+                Some(tls) => Box::new(tls.connect(&host, stream).await.map_err(io::Error::other)?),
+                None => Box::new(stream),
+            };
             Ok(TokioIo::new(stream))
         })
     }
@@ -184,11 +210,16 @@ fn sampler(rate: i64) -> Sampler {
     }
 }
 
-fn resource(config: &Config) -> Resource {
+/// Describes this member. As in Go etcd, the flags override the environment.
+fn resource(config: &Config, environment: &Environment) -> Resource {
     let name = KeyValue::new("service.name", config.distributed_tracing_service_name.clone());
     let id = &config.distributed_tracing_instance_id;
     let id = (!id.is_empty()).then(|| KeyValue::new("service.instance.id", id.clone()));
-    Resource::builder_empty().with_attributes([name].into_iter().chain(id)).build()
+
+    Resource::builder_empty()
+        .with_attributes(environment.resource_attributes())
+        .with_attributes([name].into_iter().chain(id))
+        .build()
 }
 
 /// Creates OpenTelemetry spans for RPCs.
@@ -376,8 +407,10 @@ mod tests {
             ..Config::default()
         };
         let attributes = |config: &Config| {
-            let mut all: Vec<_> =
-                resource(config).iter().map(|(key, value)| format!("{key}={value}")).collect();
+            let mut all: Vec<_> = resource(config, &Environment::default())
+                .iter()
+                .map(|(key, value)| format!("{key}={value}"))
+                .collect();
             all.sort();
             all
         };

@@ -10,14 +10,21 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 };
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value::Value};
 use opentelemetry_proto::tonic::trace::v1::Span;
+use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use oxetcd_e2e::{request, web};
 use prost::Message as _;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
 use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::transport::server::TcpIncoming;
@@ -397,4 +404,147 @@ async fn the_exporter_connects_through_https_proxy() {
     let mut target = tokio::net::TcpStream::connect(&collector.address).await.unwrap();
     tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut target).await });
     assert_eq!(collector.calls(1).await[0].name, "etcdserverpb.KV/Put");
+}
+
+/// Starts a collector that requires TLS and a client certificate from `ca`.
+async fn tls_collector(ca: &TestCa) -> Collector {
+    let pair = ca.issue(&CertSpec::both("collector", "collector", &["127.0.0.1"]));
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(ca.file()).unwrap()).unwrap();
+
+    let chain = vec![CertificateDer::from_pem_file(&pair.cert).unwrap()];
+    let mut config = rustls::ServerConfig::builder()
+        .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build().unwrap())
+        .with_single_cert(chain, PrivateKeyDer::from_pem_file(&pair.key).unwrap())
+        .unwrap();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    let config = Arc::new(config);
+
+    let plain = Collector::start().await;
+    let target = plain.address.clone();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let connection = rustls::ServerConnection::new(config.clone()).unwrap();
+            let _ = terminate_tls(rustls::StreamOwned::new(connection, client), &target);
+        }
+    });
+    Collector { address, ..plain }
+}
+
+/// Relays a connection to `target` until one side closes it. The directions take turns, because a
+/// rustls stream cannot be split.
+fn terminate_tls(
+    mut client: rustls::StreamOwned<rustls::ServerConnection, TcpStream>,
+    target: &str,
+) -> io::Result<()> {
+    fn relay(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
+        let mut buffer = [0; 4096];
+        match from.read(&mut buffer) {
+            Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(len) => to.write_all(&buffer[..len]),
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            Err(e) => Err(e),
+        }
+    }
+
+    client.conn.complete_io(&mut client.sock)?;
+    let mut server = TcpStream::connect(target)?;
+    for socket in [&client.sock, &server] {
+        socket.set_read_timeout(Some(Duration::from_millis(10)))?;
+    }
+
+    loop {
+        relay(&mut client, &mut server)?;
+        relay(&mut server, &mut client)?;
+    }
+}
+
+fn with_otel(mut launch: Launch, variables: &[(&str, &str)]) -> Launch {
+    for (name, value) in variables {
+        launch.env.insert(format!("OTEL_{name}"), (*value).to_owned());
+    }
+    launch
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificates_and_resource_attributes_come_from_the_environment_as_in_go() {
+    let dir = TempDir::new("spans-tls");
+    let ca = TestCa::new(dir.path(), "ca");
+    let other_ca = TestCa::new(dir.path(), "other");
+    let client = ca.issue(&CertSpec::client("client", "client"));
+    let variables = [
+        ("EXPORTER_OTLP_CERTIFICATE", &*other_ca.file()),
+        ("EXPORTER_OTLP_TRACES_CERTIFICATE", &ca.file()),
+        ("EXPORTER_OTLP_CLIENT_CERTIFICATE", client.cert.to_str().unwrap()),
+        ("EXPORTER_OTLP_CLIENT_KEY", client.key.to_str().unwrap()),
+        ("EXPORTER_OTLP_INSECURE", "true"),
+        ("SERVICE_NAME", "ignored"),
+        ("RESOURCE_ATTRIBUTES", " a = x%2C%C3%A9+y ,bad,b=5%,service.name=n,service.instance.id=i"),
+    ];
+
+    for (n, etcd) in programs().iter().enumerate() {
+        let mut collector = tls_collector(&ca).await;
+        let launch = collector.launch(etcd, &dir.join(&format!("data{n}")), SHORT_DELAY, &[]);
+        let server = with_otel(launch, &variables).start();
+        put(&server, Some(SAMPLED)).await;
+
+        let resource = &collector.calls(1).await[0].resource;
+        let pairs = Vec::from_iter(resource.iter().map(|(key, value)| format!("{key}={value}")));
+        assert_eq!(pairs, ["a=x,é+y", "b=5%", "service.instance.id=i", "service.name=etcd"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificate_variable_never_leads_to_plaintext_or_an_unverified_collector() {
+    let dir = TempDir::new("spans-bad-tls");
+    let ca = TestCa::new(dir.path(), "ca");
+    let other_ca = TestCa::new(dir.path(), "other").file();
+    let missing = dir.join("missing").display().to_string();
+    let client = ca.issue(&CertSpec::client("client", "client"));
+    let key = client.key.to_str().unwrap();
+
+    for (mut collector, name, file, log) in [
+        (Collector::start().await, "CERTIFICATE", &*missing, "tracing is off"),
+        (Collector::start().await, "TRACES_CERTIFICATE", key, "tracing is off"),
+        (Collector::start().await, "CLIENT_KEY", key, "tracing is off"),
+        (Collector::start().await, "CERTIFICATE", &ca.file(), "failed to export"),
+        (tls_collector(&ca).await, "CERTIFICATE", &other_ca, "unknown authority"),
+    ] {
+        let launch = collector.launch(&oxetcd_binary(), &dir.join("data"), SHORT_DELAY, &[]);
+        let server = with_otel(launch, &[(&format!("EXPORTER_OTLP_{name}"), file)]).start();
+        put(&server, Some(SAMPLED)).await;
+
+        assert!(server.wait_for_log(log, TIMEOUT), "{name}: {}", server.log());
+        server.stop();
+        assert!(collector.exports.try_recv().is_err(), "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unusual_otel_variables_do_not_prevent_the_export() {
+    let dir = TempDir::new("spans-variables");
+    let mut collector = Collector::start().await;
+    let variables = [
+        ("EXPORTER_OTLP_HEADERS", "a=%,b c=d,e-bin=!,f,g=%0A,h=é"),
+        ("EXPORTER_OTLP_COMPRESSION", "gzip"),
+        ("EXPORTER_OTLP_TRACES_COMPRESSION", "brotli"),
+        ("EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
+        ("EXPORTER_OTLP_ENDPOINT", "not a URL"),
+        ("EXPORTER_OTLP_TIMEOUT", "0"),
+        ("EXPORTER_OTLP_TRACES_TIMEOUT", "10s"),
+        ("BSP_MAX_QUEUE_SIZE", "1000000000"),
+        ("BSP_MAX_EXPORT_BATCH_SIZE", "0"),
+        ("BSP_EXPORT_TIMEOUT", "-1"),
+        ("TRACES_SAMPLER", "unknown"),
+        ("SPAN_ATTRIBUTE_COUNT_LIMIT", "-1"),
+    ];
+
+    let launch = collector.launch(&oxetcd_binary(), &dir.join("data"), "0", &[]);
+    let server = with_otel(launch, &variables).start();
+    put(&server, Some(SAMPLED)).await;
+
+    assert_eq!(collector.calls(1).await[0].name, "etcdserverpb.KV/Put");
+    assert!(server.wait_for_log("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", TIMEOUT), "{}", server.log());
 }
