@@ -166,9 +166,7 @@ fn check_trailer(mut body: Hashed<io::Take<&mut dyn Read>>, auth: &AuthKeys) -> 
         return Err(invalid("it is corrupt or truncated: its checksum does not match"));
     }
     if !auth.accepts(checksum, mac) {
-        return Err(invalid(
-            "it is not authentic: no key in the authentication key file has signed it",
-        ));
+        return Err(invalid(auth.refusal()));
     }
     Ok(())
 }

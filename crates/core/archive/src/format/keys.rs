@@ -10,6 +10,8 @@ use std::sync::Arc;
 const MIN_SECRET_BYTES: usize = 32;
 /// The BLAKE3 key derivation context of authentication keys.
 const AUTH_CONTEXT: &str = "oxetcd-backup/2 object authentication";
+/// Characters that an editor's encoding adds to a line: a byte order mark, and half of UTF-16.
+const INVISIBLE: [char; 2] = ['\u{feff}', '\0'];
 
 /// Encrypts objects to a set of public keys.
 pub trait Encryptor: Send + Sync {
@@ -34,58 +36,110 @@ pub trait Decryptor: Send + Sync {
 
 /// The secrets that prove who wrote an object. The first one signs, and each one verifies.
 #[derive(Clone, Default)]
-pub struct AuthKeys(Vec<[u8; blake3::KEY_LEN]>);
+pub struct AuthKeys {
+    keys: Vec<[u8; blake3::KEY_LEN]>,
+    /// Whether a secret contains one of [`INVISIBLE`].
+    has_invisible: bool,
+}
 
 impl AuthKeys {
     /// Parses a file with one secret per line. Empty lines and lines that start with `#` are
-    /// ignored.
+    /// ignored, as is white space around a line. Everything else belongs to the secret, even a byte
+    /// order mark or a later `#`, because existing backups are signed that way.
     ///
     /// # Errors
     /// There is no secret, or one is shorter than 32 bytes.
     pub fn parse(text: &str) -> Result<AuthKeys, AuthKeysError> {
-        let mut keys = Vec::new();
+        let mut auth = AuthKeys::default();
         for secret in text.lines().map(str::trim) {
             if secret.is_empty() || secret.starts_with('#') {
                 continue;
             }
+
+            let has_invisible = secret.contains(INVISIBLE);
+            if secret.len() < MIN_SECRET_BYTES && has_invisible {
+                return Err(AuthKeysError::Encoding);
+            }
             if secret.len() < MIN_SECRET_BYTES {
                 return Err(AuthKeysError::ShortSecret);
             }
-            keys.push(blake3::derive_key(AUTH_CONTEXT, secret.as_bytes()));
+
+            auth.keys.push(blake3::derive_key(AUTH_CONTEXT, secret.as_bytes()));
+            auth.has_invisible |= has_invisible;
         }
 
-        if keys.is_empty() {
+        if auth.keys.is_empty() {
             return Err(AuthKeysError::NoSecret);
         }
-        Ok(AuthKeys(keys))
+        Ok(auth)
+    }
+
+    /// Parses the file of an uploader.
+    ///
+    /// # Errors
+    /// As [`AuthKeys::parse`], or a line that looks like a comment would be a secret.
+    pub fn parse_for_writing(text: &str) -> Result<AuthKeys, AuthKeysError> {
+        let auth = AuthKeys::parse(text)?;
+
+        for line in text.lines().map(str::trim) {
+            let visible = line.replace(INVISIBLE, "");
+            if !line.starts_with('#') && visible.trim_start().starts_with('#') {
+                return Err(AuthKeysError::CommentAsSecret);
+            }
+        }
+        Ok(auth)
+    }
+
+    /// Explains why [`AuthKeys::accepts`] has refused an object.
+    pub(super) fn refusal(&self) -> &'static str {
+        if self.has_invisible {
+            "it is not authentic: no key in the authentication key file has signed it; that file \
+             has a byte order mark or is UTF-16, which changes a secret, so try it as plain UTF-8"
+        } else {
+            "it is not authentic: no key in the authentication key file has signed it"
+        }
     }
 
     /// Returns the MAC of an object's `checksum`, or zeros if there is no key.
     pub(super) fn sign(&self, checksum: &[u8]) -> [u8; blake3::OUT_LEN] {
-        self.0.first().map(|key| blake3::keyed_hash(key, checksum).into()).unwrap_or_default()
+        self.keys.first().map(|key| blake3::keyed_hash(key, checksum).into()).unwrap_or_default()
     }
 
     /// Returns whether one of the keys has made `mac`, or there is no key.
     pub(super) fn accepts(&self, checksum: &[u8], mac: &[u8]) -> bool {
         // Comparing a `blake3::Hash` takes constant time.
-        self.0.is_empty() || self.0.iter().any(|key| blake3::keyed_hash(key, checksum) == *mac)
+        self.keys.is_empty()
+            || self.keys.iter().any(|key| blake3::keyed_hash(key, checksum) == *mac)
     }
 }
 
-/// The reason why [`AuthKeys::parse`] rejected a key file.
+/// The reason why an authentication key file was rejected, with its remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuthKeysError {
     /// A secret is shorter than 32 bytes.
     ShortSecret,
     /// The file has only empty lines and comments.
     NoSecret,
+    /// A byte order mark or UTF-16 has turned a comment or an empty line into a short secret.
+    Encoding,
+    /// A byte order mark or UTF-16 has turned a comment into a valid secret.
+    CommentAsSecret,
 }
 
 impl fmt::Display for AuthKeysError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            AuthKeysError::ShortSecret => "a secret has fewer than 32 characters",
-            AuthKeysError::NoSecret => "it has no secret",
+            AuthKeysError::ShortSecret => {
+                "a secret has fewer than 32 characters; create one with openssl rand -hex 32"
+            }
+            AuthKeysError::NoSecret => "it has no secret; create one with openssl rand -hex 32",
+            AuthKeysError::Encoding => {
+                "it has a byte order mark or is UTF-16; save it as UTF-8 without a byte order mark"
+            }
+            AuthKeysError::CommentAsSecret => {
+                "a byte order mark or UTF-16 makes a comment count as a secret; keep a copy of the \
+                 file to restore what it has signed, and save it as UTF-8 without a byte order mark"
+            }
         })
     }
 }
@@ -102,7 +156,7 @@ pub struct WriteKeys {
 impl WriteKeys {
     /// Returns the value of [`Object::key_id`] for these keys. It reveals nothing about them.
     pub fn id(&self) -> u32 {
-        if self.encryptor.is_none() && self.auth.0.is_empty() {
+        if self.encryptor.is_none() && self.auth.keys.is_empty() {
             return 0;
         }
 
@@ -137,7 +191,7 @@ impl ReadKeys {
                 "it is not encrypted, although an age identity file was given, so it is forged or \
                  from a time without encryption"
             }
-            _ if object.key_id == 0 && !self.auth.0.is_empty() => {
+            _ if object.key_id == 0 && !self.auth.keys.is_empty() => {
                 "it is not authenticated, although an authentication key was given, so it is \
                  forged or from a time without authentication"
             }

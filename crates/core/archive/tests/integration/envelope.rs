@@ -1,7 +1,7 @@
 //! What the envelope of an object detects, and what it bounds.
 
 use super::{snapshot, timeline};
-use archive::format::{self, AuthKeys, ChangeReader, ReadKeys, WriteKeys};
+use archive::format::{self, AuthKeys, AuthKeysError, ChangeReader, ReadKeys, WriteKeys};
 use archive::{Object, names};
 use std::io;
 
@@ -81,4 +81,57 @@ fn huge_record_is_rejected_before_it_is_read() {
     let error = ChangeReader::new(payload).next_delta().unwrap_err();
 
     assert!(error.to_string().contains("too long"), "{error}");
+}
+
+const SECRET: &str = "0123456789abcdef0123456789abcdef";
+const COMMENT: &str = "# the key of the production cluster";
+
+fn key_id(text: &str) -> u32 {
+    WriteKeys { encryptor: None, auth: AuthKeys::parse(text).unwrap() }.id()
+}
+
+/// Computes the key ID of `secret` as 0.1.0 does, without the parser.
+fn released_key_id(secret: &str) -> u32 {
+    let key = blake3::derive_key("oxetcd-backup/2 object authentication", secret.as_bytes());
+    let hash = blake3::hash(blake3::keyed_hash(&key, b"key ID").as_bytes());
+    u32::from_be_bytes(*hash.as_bytes().first_chunk().unwrap())
+}
+
+#[test]
+fn secrets_keep_their_released_meaning() {
+    for (file, signing_secret) in [
+        (format!("{COMMENT}\r\n\r\n \t{SECRET}\u{a0} \r\n"), SECRET.to_owned()),
+        (format!("\u{feff}{SECRET}\n"), format!("\u{feff}{SECRET}")),
+        (format!("{SECRET} # note\n"), format!("{SECRET} # note")),
+    ] {
+        assert_eq!(key_id(&file), released_key_id(&signing_secret), "{file:?}");
+        assert!(AuthKeys::parse_for_writing(&file).is_ok(), "{file:?}");
+    }
+}
+
+#[test]
+fn comment_that_counts_as_a_secret_only_verifies() {
+    for prefix in ["\u{feff}", "\u{feff} ", "\0"] {
+        let line = format!("{prefix}{COMMENT}");
+        assert_eq!(key_id(&format!("{line}\n{SECRET}\n")), released_key_id(&line));
+
+        for file in [format!("{line}\n{SECRET}\n"), format!("{SECRET}\n{line}\n")] {
+            let error = AuthKeys::parse_for_writing(&file).err();
+            assert_eq!(error, Some(AuthKeysError::CommentAsSecret), "{file:?}");
+        }
+    }
+}
+
+#[test]
+fn errors_name_a_byte_order_mark() {
+    for line in ["", "# short"] {
+        let error = AuthKeys::parse(&format!("\u{feff}{line}\n{SECRET}\n")).err();
+        assert_eq!(error, Some(AuthKeysError::Encoding), "{line}");
+    }
+
+    let (object, stored) = seal(b"payload", &['a']);
+    let auth = AuthKeys::parse(&format!("\u{feff}{}", "a".repeat(32))).unwrap();
+    let keys = ReadKeys { decryptor: None, auth };
+    let read = format::unseal(&mut &stored[..], &object, &keys, |p| io::copy(p, &mut io::sink()));
+    assert!(read.unwrap_err().to_string().contains("byte order mark"));
 }
