@@ -10,6 +10,7 @@
 //!
 //! All functions block.
 
+mod aws_profile;
 pub mod keys;
 mod provider;
 pub mod repository;
@@ -22,6 +23,7 @@ pub use volume::Volume;
 
 use archive::Error;
 use std::fs::Permissions;
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use tempfile::TempDir;
@@ -47,4 +49,13 @@ pub fn temp_dir(parent: &Path) -> Result<TempDir, Error> {
     let mut builder = tempfile::Builder::new();
     builder.prefix("oxetcd-restore.").permissions(Permissions::from_mode(0o700));
     builder.tempdir_in(parent).map_err(Error::at(parent))
+}
+
+/// Returns the text of a file without its byte order mark.
+fn utf8(bytes: &[u8]) -> io::Result<&str> {
+    // UTF-16 without a byte order mark can be valid UTF-8, but then has NUL characters.
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.contains('\0') => Ok(text.trim_start_matches('\u{feff}')),
+        _ => Err(io::Error::other("it has another encoding, such as UTF-16; save it as UTF-8")),
+    }
 }

@@ -1,5 +1,6 @@
 //! Connects to an object store, and keeps credentials out of its error messages.
 
+use crate::aws_profile;
 use archive::{Error, names};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
@@ -8,6 +9,7 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 use std::env::{var, var_os};
+use std::path::PathBuf;
 use std::sync::Arc;
 use url::Url;
 
@@ -62,7 +64,7 @@ pub fn connect(url: &Url) -> object_store::Result<Arc<dyn ObjectStore>> {
     Ok(match url.scheme() {
         "s3" => {
             let builder = AmazonS3Builder::from_env().with_http_connector(Connector);
-            let builder = with_checksums(with_aws_profile(builder)).with_allow_http(true);
+            let builder = with_checksums(with_aws_profile(builder)?).with_allow_http(true);
             Arc::new(builder.with_bucket_name(bucket).with_retry(retry).build()?)
         }
         "gs" => {
@@ -109,24 +111,26 @@ fn with_checksums(builder: AmazonS3Builder) -> AmazonS3Builder {
 
 /// Adds the static keys from AWS's shared credentials file, which `object_store` does not read. As
 /// in AWS's SDKs, credentials in the environment take precedence.
-fn with_aws_profile(mut builder: AmazonS3Builder) -> AmazonS3Builder {
+fn with_aws_profile(mut builder: AmazonS3Builder) -> object_store::Result<AmazonS3Builder> {
     if ["AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE"].iter().any(|v| var_os(v).is_some()) {
-        return builder;
+        return Ok(builder);
     }
-    let default = || Some(std::env::home_dir()?.join(".aws/credentials").into());
-    let path = var_os("AWS_SHARED_CREDENTIALS_FILE").or_else(default).unwrap_or_default();
-    let text = std::fs::read_to_string(path).unwrap_or_default();
-    let section = format!("[{}]", var("AWS_PROFILE").as_deref().unwrap_or("default"));
-    let lines = text.lines().map(str::trim).skip_while(|line| *line != section).skip(1);
-    for line in lines.take_while(|line| !line.starts_with('[')) {
-        if let Some((key, value)) = line.split_once('=')
-            && let Ok(key) = key.trim().parse::<AmazonS3ConfigKey>()
+
+    let variable = |name| var_os(name).filter(|value| !value.is_empty());
+    let file = variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from);
+    let profile = variable("AWS_PROFILE").unwrap_or_else(|| aws_profile::DEFAULT.into());
+    let home = std::env::home_dir().unwrap_or_else(|| "/".into());
+
+    let settings = aws_profile::load(file, &home, &profile.to_string_lossy())
+        .map_err(|e| object_store::Error::Generic { store: "S3", source: e.into() })?;
+    for (key, value) in settings {
+        if let Ok(key) = key.parse::<AmazonS3ConfigKey>()
             && builder.get_config_value(&key).is_none()
         {
-            builder = builder.with_config(key, value.trim());
+            builder = builder.with_config(key, value);
         }
     }
-    builder
+    Ok(builder)
 }
 
 /// Describes an error and its root cause without credentials.

@@ -103,7 +103,8 @@ pub const OBJECTS: Target = Target {
     name: "backup-objects",
     corpus: || {
         let seal = |key: &str| {
-            let keys = keys::for_writing(&[key.into()], "").expect("valid key");
+            let recipient = (!key.is_empty()).then(|| key.to_owned());
+            let keys = keys::for_writing(recipient.as_slice(), "").expect("valid key");
             let path = names::object(&object(!key.is_empty(), 0));
 
             let mut stored = Vec::new();

@@ -1,0 +1,129 @@
+//! Reads a profile from AWS's shared credentials file.
+//!
+//! Without static keys, requests are made as the machine's role. A mistake in the file or in the
+//! profile's name must therefore be an error, and not an empty profile.
+
+use std::io::ErrorKind::{NotADirectory, NotFound};
+use std::path::{Path, PathBuf};
+
+/// The only profile that need not exist.
+pub const DEFAULT: &str = "default";
+
+/// The names, in lower case, and the values of a profile's settings.
+type Settings = Vec<(String, String)>;
+
+/// Returns the settings of `profile` in `file`, or else in the default file under `home`.
+///
+/// # Errors
+/// The file is unreadable or invalid, or lacks the profile. No message quotes its contents.
+pub fn load(file: Option<PathBuf>, home: &Path, profile: &str) -> Result<Settings, String> {
+    let is_default_file = file.is_none();
+    let path = file.unwrap_or_else(|| home.join(".aws/credentials"));
+    let failed = |e: String| format!("cannot use the AWS credentials file {}: {e}", path.display());
+
+    let bytes = match std::fs::read(&path) {
+        Err(e) if is_default_file && matches!(e.kind(), NotFound | NotADirectory) => Vec::new(),
+        read => read.map_err(|e| failed(e.to_string()))?,
+    };
+    let text = crate::utf8(&bytes).map_err(|e| failed(e.to_string()))?;
+
+    match parse(text, profile).map_err(failed)? {
+        Some(settings) => Ok(settings),
+        None if profile == DEFAULT => Ok(Settings::new()),
+        None => Err(failed(format!("found no profile [{profile}]; correct or unset AWS_PROFILE"))),
+    }
+}
+
+/// Returns the settings of `profile`, or `None` if `text` has no such section.
+fn parse(text: &str, profile: &str) -> Result<Option<Settings>, String> {
+    let mut settings = None;
+    let mut section = None;
+
+    for (number, line) in (1..).zip(text.lines()) {
+        let line = without_comment(line).trim();
+        if line.is_empty() {
+            continue;
+        }
+        let invalid = || format!("line {number} is neither a [profile] nor a key=value in one");
+
+        if let Some(header) = line.strip_prefix('[') {
+            section = Some(header.strip_suffix(']').ok_or_else(invalid)?.trim());
+            if section == Some(profile) {
+                settings.get_or_insert_with(Settings::new);
+            }
+            continue;
+        }
+
+        let (key, value) = line.split_once(['=', ':']).ok_or_else(invalid)?;
+        if section.ok_or_else(invalid)? == profile {
+            let setting = (key.trim().to_ascii_lowercase(), value.trim().to_owned());
+            settings.get_or_insert_default().push(setting);
+        }
+    }
+    Ok(settings)
+}
+
+/// Removes a comment, which begins with `#` or `;` anywhere but inside a word.
+fn without_comment(line: &str) -> &str {
+    let mut candidates = line.match_indices(['#', ';']).map(|(at, _)| &line[..at]);
+    let before = candidates.find(|text| {
+        let is_header = text.trim_start().starts_with('[') && text.ends_with(']');
+        text.is_empty() || text.ends_with([' ', '\t']) || is_header
+    });
+    before.unwrap_or(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load_bytes(bytes: &[u8], profile: &str) -> Result<Settings, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, bytes).unwrap();
+        load(Some(file.path().into()), Path::new("/unused"), profile)
+    }
+
+    #[test]
+    fn profile_is_found_however_the_file_is_written() {
+        for text in [
+            "[default]\nkey=other\n[prod]\nkey=a#b=\n[test]\nkey=other",
+            "[prod] # comment\nkey = a#b= ; comment\n",
+            "; comment\n\n[ prod ]#comment\n  KEY: a#b=\n",
+            "\u{feff}[prod]\r\nkey=a#b=\r\n",
+        ] {
+            let expected = vec![("key".to_owned(), "a#b=".to_owned())];
+            assert_eq!(load_bytes(text.as_bytes(), "prod"), Ok(expected), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn mistakes_are_errors_that_quote_no_secret() {
+        for (bytes, profile, cause) in [
+            (&b"[prod]\nkey=secret"[..], "prdo", "found no profile [prdo]"),
+            (b"# caf\xe9\n[default]\nkey=secret", DEFAULT, "save it as UTF-8"),
+            (b"[\0d\0", DEFAULT, "save it as UTF-8"),
+            (b"[default\nkey=secret", DEFAULT, "line 1 "),
+            (b"key=secret", DEFAULT, "line 1 "),
+            (b"[default]\nkey secret", DEFAULT, "line 2 "),
+        ] {
+            let error = load_bytes(bytes, profile).unwrap_err();
+            assert!(error.contains(cause) && !error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_the_defaults_may_be_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let home = dir.path();
+
+        assert_eq!(load(None, home, DEFAULT), Ok(Vec::new()));
+        assert_eq!(load_bytes(b"[prod]\nkey=secret", DEFAULT), Ok(Vec::new()));
+        assert_eq!(load_bytes(b"[prod]\n", "prod"), Ok(Vec::new()));
+
+        assert!(load(None, home, "prod").is_err());
+        assert!(load(Some(home.join("missing")), home, DEFAULT).is_err());
+
+        std::fs::create_dir_all(home.join(".aws/credentials")).unwrap();
+        assert!(load(None, home, DEFAULT).is_err(), "the default file is unreadable");
+    }
+}
