@@ -61,6 +61,8 @@ pub struct Repository {
     runtime: Runtime,
     /// Each makes all requests fail once it is set. The first belongs to [`Repository::cancel`].
     cancellations: Vec<Arc<AtomicBool>>,
+    /// The time from which all requests fail, if any.
+    deadline: Option<Instant>,
 }
 
 impl Repository {
@@ -84,6 +86,7 @@ impl Repository {
             connection: Mutex::new(Connection::new(client)),
             runtime: runtime.build().map_err(|e| failed(&e))?,
             cancellations: vec![Arc::default()],
+            deadline: None,
             url,
         })
     }
@@ -91,6 +94,12 @@ impl Repository {
     /// Makes all requests fail once `flag` is set.
     pub fn with_cancellation(mut self, flag: Arc<AtomicBool>) -> Repository {
         self.cancellations.push(flag);
+        self
+    }
+
+    /// Makes all requests fail once `timeout` has passed from now.
+    pub fn with_timeout(mut self, timeout: Duration) -> Repository {
+        self.deadline = Instant::now().checked_add(timeout);
         self
     }
 
@@ -135,6 +144,9 @@ impl Repository {
             while !self.is_canceled() {
                 if let Ok(result) = tokio::time::timeout(CANCELLATION_POLL, &mut request).await {
                     return Ok(result);
+                }
+                if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                    return Err(Error::Store(format!("{} did not respond in time", self.url)));
                 }
             }
             Err(Error::Canceled)

@@ -105,9 +105,13 @@ pub fn status(call: &mut Call) -> Result<(), Exit> {
     ctl.display.print(Output::AuthStatus(&response))
 }
 
-/// Reads a new password, either by prompting twice or as one word from standard input.
+/// Reads a new password, either by prompting twice or as one line from standard input.
 fn new_password(flags: &Parsed, user: &str) -> Result<String, Exit> {
-    if flags.is_true("interactive") { prompt::new_password(user) } else { prompt::read_word() }
+    if flags.is_true("interactive") {
+        prompt::new_password(user)
+    } else {
+        prompt::read_new_password(cli::Stdin)
+    }
 }
 
 /// Returns the name and password for `user add`. The password is `None` with `--no-password`.
@@ -123,7 +127,10 @@ fn new_user(flags: &Parsed, arg: String) -> Result<(String, Option<String>), Exi
 
     match arg.split_once(':') {
         Some(("", _)) => Err(Exit::arguments("empty user name is not allowed")),
-        Some((name, password)) => Ok((name.to_owned(), Some(password.to_owned()))),
+        Some((name, password)) => {
+            let password = prompt::check_new_password(password.to_owned())?;
+            Ok((name.to_owned(), Some(password)))
+        }
         None => {
             let password = new_password(flags, &arg)?;
             Ok((arg, Some(password)))
@@ -276,16 +283,19 @@ fn permission_range(flags: &Parsed, at: usize) -> Result<(Bytes, Bytes), Exit> {
         return Err(Exit::arguments("--from-key and --prefix flags are mutually exclusive"));
     }
 
+    flags.refuse_args_after(at + 2)?;
+
     let arg = |index: usize| flags.args.get(index).map(|arg| Bytes::copy_from_slice(arg));
     let key = arg(at).unwrap_or_default();
+    if key.is_empty() {
+        // Go drops an end key here, so that `"$UNSET" /app --prefix` grants every key.
+        flags.refuse_args_after(at + 1)?;
+        let end = if is_prefix || is_from_key { OPEN_END } else { b"" };
+        return Ok((Bytes::from_static(OPEN_END), Bytes::from_static(end)));
+    }
+
     let end = arg(at + 1);
     let open = Bytes::from_static(OPEN_END);
-
-    // As in Go, the end key is ignored if the key is empty.
-    if key.is_empty() {
-        let end = if is_prefix || is_from_key { open.clone() } else { Bytes::new() };
-        return Ok((open, end));
-    }
 
     match end {
         Some(_) if is_prefix => {

@@ -91,6 +91,7 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     // Requests per second and number of clients, for each `--load`.
     const LOADS: [(u64, usize); 4] = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)];
 
+    call.parsed.refuse_args_after(0)?;
     let (rate, clients) = LOADS[load_index(call)?];
     let prefix = call.parsed.text("prefix").to_owned();
 
@@ -161,6 +162,7 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     const LOADS: [(u64, usize); 4] =
         [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
 
+    call.parsed.refuse_args_after(0)?;
     let (pairs, clients) = LOADS[load_index(call)?];
     let prefix = call.parsed.text("prefix").to_owned();
 
@@ -307,9 +309,9 @@ fn spawn_writers(
 /// signal handler.
 async fn exit_on_signal(mut signals: Signals, prefix: String) {
     signals.recv().await;
-    eprint_line(format!(
-        "test keys may remain; to delete them, run: etcdctl del --prefix {prefix}"
-    ));
+    let delete = format!("del --prefix {}", crate::text::shell_quoted(&prefix));
+    let delete = crate::hints::command_line(&delete);
+    eprint_line(format!("test keys may remain; to delete them, run: {delete}"));
     std::process::exit(INTERRUPTED.into());
 }
 

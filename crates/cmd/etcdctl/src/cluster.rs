@@ -52,6 +52,8 @@ fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
 
 /// Runs `endpoint health`.
 pub fn health(call: &mut Call) -> Result<(), Exit> {
+    call.parsed.refuse_args_after(0)?;
+
     let ctl = Ctl::open_lenient(call)?;
     let endpoints = endpoints(call, &ctl)?;
 
@@ -147,6 +149,8 @@ async fn active_alarms(client: &Client) -> String {
 
 /// Runs `endpoint status`.
 pub fn status(call: &mut Call) -> Result<(), Exit> {
+    call.parsed.refuse_args_after(0)?;
+
     let ctl = Ctl::open(call)?;
 
     let mut responses = Vec::new();
@@ -168,6 +172,8 @@ pub fn status(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `endpoint hashkv`.
 pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
+    call.parsed.refuse_args_after(0)?;
+
     let ctl = Ctl::open(call)?;
     let request = pb::HashKvRequest { revision: call.parsed.int("rev") };
 
@@ -193,6 +199,8 @@ pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `defrag`.
 pub fn defrag(call: &mut Call) -> Result<(), Exit> {
+    call.parsed.refuse_args_after(0)?;
+
     let ctl = Ctl::open(call)?;
     let all = endpoints(call, &ctl)?;
 
@@ -271,7 +279,12 @@ fn bad_member_id(parse_error: String) -> String {
 
 /// Returns the ID of the member that `arg` names by its hexadecimal ID or its name. An ID takes
 /// precedence. If `arg` is neither, `message` turns the parser's error into that of the command.
-fn member_id(ctl: &Ctl, arg: &str, message: fn(String) -> String) -> Result<u64, Exit> {
+fn member_id(
+    ctl: &Ctl,
+    timed: &Client,
+    arg: &str,
+    message: fn(String) -> String,
+) -> Result<u64, Exit> {
     /// Length from which a hexadecimal number is not taken for a name, unlike `db1` or `a`.
     const ID_DIGITS_MIN: usize = 13;
 
@@ -282,7 +295,11 @@ fn member_id(ctl: &Ctl, arg: &str, message: fn(String) -> String) -> Result<u64,
 
     // A stale list might lack a second member of that name.
     let request = pb::MemberListRequest { linearizable: true };
-    let silent = ctl.timed().with_observer(std::sync::Arc::new(|_| {}));
+    let mut silent = timed.with_observer(std::sync::Arc::new(|_| {}));
+    if as_id.is_ok() {
+        // Leave time to send the request with the argument as an ID, as Go does.
+        silent = silent.with_timeout(ctl.timeout() / 2);
+    }
     let members = match ctl.block_on(silent.send(request)) {
         Ok(response) => response.members,
         Err(e) => return as_id.map_err(|_| rpc_error(e)),
@@ -396,9 +413,10 @@ pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
     }
 
     let ctl = Ctl::open(call)?;
-    let id = member_id(&ctl, &call.arg(0), bad_member_id)?;
+    let timed = ctl.timed();
+    let id = member_id(&ctl, &timed, &call.arg(0), bad_member_id)?;
     let request = pb::MemberRemoveRequest { id };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(timed.send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::MemberRemove(id, &response))
 }
 
@@ -410,10 +428,11 @@ pub fn member_update(call: &mut Call) -> Result<(), Exit> {
     let peer_ur_ls = peer_urls(call)?;
 
     let ctl = Ctl::open(call)?;
-    let id = member_id(&ctl, &call.arg(0), bad_member_id)?;
+    let timed = ctl.timed();
+    let id = member_id(&ctl, &timed, &call.arg(0), bad_member_id)?;
     gocompat::MemberUrl::parse_all(&peer_ur_ls).map_err(Exit::error)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(timed.send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::MemberUpdate(id, &response))
 }
 
@@ -424,8 +443,9 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
     }
 
     let ctl = Ctl::open(call)?;
-    let id = member_id(&ctl, &call.arg(0), bad_member_id)?;
-    let response = ctl.block_on(ctl.timed().send(pb::MemberPromoteRequest { id }));
+    let timed = ctl.timed();
+    let id = member_id(&ctl, &timed, &call.arg(0), bad_member_id)?;
+    let response = ctl.block_on(timed.send(pb::MemberPromoteRequest { id }));
 
     let is_behind = response.as_ref().is_err_and(|e| e.is(&api::Error::LearnerNotReady));
     if is_behind
@@ -446,10 +466,11 @@ pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
     }
 
     let ctl = Ctl::open(call)?;
-    let target_id = member_id(&ctl, &call.arg(0), |parse_error| parse_error)?;
 
     // All requests share one deadline.
     let timed = ctl.timed();
+    let target_id = member_id(&ctl, &timed, &call.arg(0), |parse_error| parse_error)?;
+
     for endpoint in timed.endpoints() {
         let client = timed.with_endpoint(endpoint);
         let status = ctl.block_on(client.send(pb::StatusRequest {})).map_err(rpc_error)?;

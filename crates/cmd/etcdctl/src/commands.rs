@@ -78,6 +78,7 @@ const FOREVER_HINT: &str = "nothing: a watch runs until it is interrupted";
 const COMMANDS: &[Command] = &[
     Command {
         usage: "get [options] <key> [range_end]",
+        has_binary_args: true,
         short: "Gets the key or a range of keys",
         group: KEYS,
         flags: kv::GET_FLAGS,
@@ -86,6 +87,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "put [options] <key> <value> (<value> can also be given from stdin)",
+        has_binary_args: true,
         short: "Puts the given key into the store",
         long: "Puts the given key into the store.\n\nWhen <value> begins with '-', <value> is \
                interpreted as a flag.\nInsert '--' for workaround:\n\n  etcdctl put <key> -- \
@@ -99,6 +101,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "del [options] <key> [range_end]",
+        has_binary_args: true,
         short: "Removes the specified key or range of keys [key, range_end)",
         group: KEYS,
         flags: kv::DEL_FLAGS,
@@ -149,6 +152,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
+        has_binary_args: true,
         short: "Watches events stream on keys or prefixes",
         group: KEYS,
         flags: watch::FLAGS,
@@ -176,6 +180,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "lock <lockname> [exec-command arg1 arg2 ...]",
+        has_binary_args: true,
         short: "Acquires a named lock",
         group: CONCURRENCY,
         flags: concurrency::LOCK_FLAGS,
@@ -184,6 +189,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "elect <election-name> [proposal]",
+        has_binary_args: true,
         short: "Observes and participates in leader election",
         group: CONCURRENCY,
         flags: concurrency::ELECT_FLAGS,
@@ -671,6 +677,7 @@ const ROLE: Command = Command {
         },
         Command {
             usage: "grant-permission [options] <role name> <permission type> <key> [endkey]",
+            has_binary_args: true,
             short: "Grants a key to a role",
             flags: auth::PERMISSION_FLAGS,
             run: Some(auth::role_grant_permission),
@@ -678,6 +685,7 @@ const ROLE: Command = Command {
         },
         Command {
             usage: "revoke-permission <role name> <key> [endkey]",
+            has_binary_args: true,
             short: "Revokes a key from a role",
             flags: auth::PERMISSION_FLAGS,
             run: Some(auth::role_revoke_permission),

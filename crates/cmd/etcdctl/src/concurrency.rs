@@ -73,7 +73,7 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
     }
 
     let ttl = call.parsed.int("ttl");
-    let name = call.arg(0);
+    let name = call.args()[0].clone();
     let command = call.args()[1..].to_vec();
 
     let ctl = Ctl::open(call)?;
@@ -218,7 +218,7 @@ pub fn elect(call: &mut Call) -> Result<(), Exit> {
     }
 
     let is_listening = call.parsed.is_true("listen");
-    let name = call.arg(0);
+    let name = call.args()[0].clone();
     let proposal = call.args().get(1).map(|arg| Bytes::copy_from_slice(arg));
     if is_listening && proposal.is_some() {
         return Err(Exit::arguments("proposal given but -l is set"));
@@ -236,7 +236,7 @@ pub fn elect(call: &mut Call) -> Result<(), Exit> {
     campaign(&ctl, &name, proposal)
 }
 
-fn observe(ctl: &Ctl, name: &str) -> Result<(), Exit> {
+fn observe(ctl: &Ctl, name: &[u8]) -> Result<(), Exit> {
     ctl.block_on(async {
         let mut signals = Signals::listen()?;
         let mut observations = Election::observe(&ctl.client, name);
@@ -257,7 +257,7 @@ fn observe(ctl: &Ctl, name: &str) -> Result<(), Exit> {
     })
 }
 
-fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
+fn campaign(ctl: &Ctl, name: &[u8], proposal: Bytes) -> Result<(), Exit> {
     ctl.block_on(async {
         let session = Session::new(&ctl.client, ELECTION_TTL).await.map_err(rpc_error)?;
         let mut signals = Signals::listen()?;

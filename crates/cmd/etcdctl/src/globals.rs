@@ -8,6 +8,7 @@
 use crate::hints::{self, HintContext};
 use crate::log;
 use crate::output::Printer;
+use crate::runtime::Runtime;
 use cli::{Call, Exit, Flag, Kind, Parsed, Value, eprint_line, prompt};
 use client::dns::Resolver;
 use client::{Client, Config, Error};
@@ -16,7 +17,6 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
-use tokio::runtime::Runtime;
 
 const PREFIX: &str = "ETCDCTL_";
 /// Logger name under which failed call attempts are logged.
@@ -230,7 +230,7 @@ impl Ctl {
         // alias.
         apply_aliases(call, &mut old_names, |flag| format!("--{flag}"));
         let connection_flags = hints::format_connection_flags(&call.parsed, "");
-        apply_environment(call);
+        apply_environment(call)?;
         apply_aliases(call, &mut old_names, env_var_name);
 
         // Turn the flags into the client's configuration.
@@ -250,9 +250,7 @@ impl Ctl {
         let config =
             Config { user, token, tls: tls(parsed, ""), ..base_config(parsed, endpoints, logger)? };
 
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
+        let runtime = Runtime::new()
             .map_err(|e| Exit::with(2, format!("failed to start the async runtime: {e}")))?;
 
         let timeout = match gocompat::clamp(parsed.nanoseconds("command-timeout")) {
@@ -302,8 +300,11 @@ impl Ctl {
     ) -> Result<Client, Exit> {
         check_tls_files(parsed, prefix)?;
 
-        let connection_flags =
-            format!(" --endpoints={endpoint}{}", hints::format_connection_flags(parsed, prefix));
+        let connection_flags = format!(
+            " --endpoints={}{}",
+            crate::text::shell_quoted(&endpoint),
+            hints::format_connection_flags(parsed, prefix)
+        );
         let config = Config {
             user,
             tls: tls(parsed, prefix),
@@ -384,7 +385,10 @@ fn env_var_name(flag: &str) -> String {
 
 /// Sets flags from `ETCDCTL_*` variables. Warns about unknown variables and about variables
 /// shadowed by a flag.
-pub fn apply_environment(call: &mut Call) {
+///
+/// # Errors
+/// A variable that selects the cluster or the credentials cannot be read.
+pub fn apply_environment(call: &mut Call) -> Result<(), Exit> {
     let mut inherited: Vec<&'static Flag> = Vec::new();
     if let Some((_, parents)) = call.path.split_last() {
         inherited.extend(parents.iter().flat_map(|command| command.persistent));
@@ -392,14 +396,16 @@ pub fn apply_environment(call: &mut Call) {
     let is_watch = call.path.last().is_some_and(|command| command.name() == "watch");
 
     for (name, value) in std::env::vars_os() {
-        let (Ok(name), Ok(value)) = (name.into_string(), value.into_string()) else { continue };
+        let name = name.to_string_lossy();
+        let text = value.to_str().ok_or_else(|| "it is not UTF-8 text".to_owned());
+        let value = value.to_string_lossy();
         let is_watch_variable = is_watch && name.starts_with("ETCDCTL_WATCH_");
         if !name.starts_with(PREFIX) || is_watch_variable {
             continue;
         }
 
         if name == "ETCDCTL_API" {
-            if !["", "3"].contains(&value.as_str()) {
+            if !["", "3"].contains(&&*value) {
                 eprint_line(format!(
                     "Warning: ETCDCTL_API={value}: the v2 API has been removed and its keys are \
                      not accessible; using v3"
@@ -425,19 +431,29 @@ pub fn apply_environment(call: &mut Call) {
                  the flag is used (unset the environment variable to silence this)",
                 &[("environment-variable", log_string(&name))],
             ),
-            Some(flag) => match Value::parse(flag.kind, &value) {
+            Some(flag) => match text.and_then(|text| Value::parse(flag.kind, text)) {
                 Ok(value) => call.parsed.set(flag, value),
-                Err(reason) => handle_invalid_env_var(call, flag, &name, &reason),
+                Err(reason) => handle_invalid_env_var(call, flag, &name, &reason)?,
             },
         }
     }
+    Ok(())
 }
 
-/// Warns about an environment variable with an invalid value and falls back to the flag's default.
+/// Warns about a variable with an invalid number or boolean, which keeps the flag's default.
 /// Go's etcdctl silently uses zero instead, so a timeout of `5` without a unit becomes 0. Here,
 /// that would disable the timeout of every command.
-fn handle_invalid_env_var(call: &mut Call, flag: &'static Flag, variable: &str, reason: &str) {
+fn handle_invalid_env_var(
+    call: &mut Call,
+    flag: &'static Flag,
+    variable: &str,
+    reason: &str,
+) -> Result<(), Exit> {
     let fallback = match flag.kind {
+        // The default would be another cluster or another user.
+        Kind::List | Kind::Text => {
+            return Err(Exit::arguments(format!("{variable} is invalid ({reason})")));
+        }
         // As in Go, an invalid boolean becomes `false`, the safe value of every flag.
         Kind::Bool => {
             call.parsed.set(flag, Value::Bool(false));
@@ -450,6 +466,7 @@ fn handle_invalid_env_var(call: &mut Call, flag: &'static Flag, variable: &str, 
         "Warning: {variable} is invalid ({reason}); --{} is {fallback}",
         flag.name
     ));
+    Ok(())
 }
 
 /// Deprecated flag names that old tutorials still use, each with its current name.

@@ -79,6 +79,7 @@ fn key_range(parsed: &Parsed) -> Result<(Bytes, Bytes), Exit> {
     if has_range_flag && parsed.args.len() > 1 {
         return Err(Exit::arguments(RANGE_AND_END));
     }
+    parsed.refuse_args_after(2)?;
 
     let arg = |index: usize| {
         parsed.args.get(index).map(|arg| Bytes::copy_from_slice(arg)).unwrap_or_default()
@@ -242,7 +243,7 @@ async fn collect_range_stream(
 /// Exits with code 128 for invalid arguments.
 pub fn put_request(
     parsed: &Parsed,
-    stdin: impl FnOnce() -> Option<Vec<u8>>,
+    stdin: impl FnOnce() -> Result<Vec<u8>, Exit>,
 ) -> Result<pb::PutRequest, Exit> {
     let Some(key) = parsed.args.first() else {
         return Err(Exit::arguments(
@@ -257,10 +258,11 @@ pub fn put_request(
         ));
     }
 
+    parsed.refuse_args_after(2)?;
     let value = match parsed.args.get(1) {
         _ if ignore_value => Vec::new(),
         Some(value) => value.clone(),
-        None => stdin().filter(|value| !value.is_empty()).ok_or_else(|| {
+        None => Some(stdin()?).filter(|value| !value.is_empty()).ok_or_else(|| {
             Exit::arguments("put command needs 1 argument and input from stdin or 2 arguments")
         })?,
     };
@@ -278,10 +280,16 @@ pub fn put_request(
     })
 }
 
-fn read_stdin() -> Option<Vec<u8>> {
+fn read_stdin() -> Result<Vec<u8>, Exit> {
     let mut value = Vec::new();
-    std::io::stdin().lock().take(STDIN_BYTES_MAX).read_to_end(&mut value).ok()?;
-    Some(value)
+    let length = cli::Stdin.take(STDIN_BYTES_MAX + 1).read_to_end(&mut value).map_err(|e| {
+        Exit::arguments(format!("read standard input: {}", gocompat::format_os_error(&e)))
+    })?;
+
+    if length as u64 > STDIN_BYTES_MAX {
+        return Err(Exit::arguments("the value on standard input is larger than 1 GiB"));
+    }
+    Ok(value)
 }
 
 /// Runs `put`.

@@ -5,6 +5,11 @@ use crate::output::{Format, Output};
 use api::pb::etcdserverpb as pb;
 use cli::{Call, Exit, Flag, print_line};
 use client::Error;
+use std::time::Duration;
+
+/// Time beyond `--dial-timeout` that `lease keep-alive` waits for its first renewal. Go's client
+/// allows one second, and notices up to one second later.
+const FIRST_RENEWAL_MARGIN: Duration = Duration::from_secs(2);
 
 /// Flags of `lease timetolive`.
 pub static TIME_TO_LIVE_FLAGS: &[Flag] = &[Flag::switch("keys", "Get keys attached to this lease")];
@@ -99,18 +104,24 @@ pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
         return ctl.display.print(Output::KeepAlive(&response));
     }
 
-    match ctl.block_on(ctl.client.keep_alive(id)) {
+    // The deadline covers only the first renewal. The later ones have the lease's TTL.
+    let first_timeout = match ctl.context.config.dial_timeout {
+        _ if ctl.is_timeout_given() => ctl.timeout(),
+        Duration::ZERO => ctl.timeout(),
+        dial_timeout => dial_timeout.saturating_add(FIRST_RENEWAL_MARGIN),
+    };
+    match ctl.block_on(ctl.client.with_timeout(first_timeout).keep_alive(id)) {
         Ok(mut renewals) => {
             while let Some(response) = ctl.block_on(renewals.next()).map_err(rpc_error)? {
                 ctl.display.print(Output::KeepAlive(&response))?;
             }
         }
-        Err(e) if e.is(&api::Error::LeaseNotFound) => {}
+        Err(e) if e.is(&api::Error::LeaseNotFound) || e.is_timeout() => {}
         Err(e) => return Err(rpc_error(e)),
     }
 
     if let Format::Simple = ctl.display.format {
         print_line(format!("lease {id:016x} expired or revoked."))?;
     }
-    Err(Exit::with(2, "the lease does not exist, or no renewal was confirmed within its TTL"))
+    Err(Exit::with(2, "the lease does not exist, or no renewal was confirmed in time"))
 }

@@ -37,6 +37,7 @@ mod mirror;
 mod output;
 mod recover;
 mod replace;
+mod runtime;
 mod snapshot;
 mod text;
 mod top;
@@ -60,6 +61,6 @@ pub fn run(args: Vec<std::ffi::OsString>) -> u8 {
 #[doc(hidden)]
 pub mod decoders {
     pub use crate::metrics::Metrics;
-    pub use crate::txn::{read as read_txn, words};
+    pub use crate::txn::{Lines as TxnLines, read as read_txn, words};
     pub use crate::ui::Action as ConsoleAction;
 }

@@ -128,7 +128,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if let Some(name) = name {
         rows.retain(|row| row.limit == name);
         if rows.is_empty() {
-            return Err(Exit::error(format!("no limit is named {name:?}; run etcdctl limits")));
+            let list = ctl.context.command_line("limits");
+            return Err(Exit::error(format!("no limit is named {name:?}; run {list}")));
         }
     }
 

@@ -107,10 +107,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         }
     }
 
-    print_line(
+    print_line(format!(
         "Start each other member with an empty data directory, and with --autopilot or --join. \
-         Follow the progress with etcdctl member list.",
-    )
+         Follow the progress with {}.",
+        ctl.context.command_line("member list")
+    ))
 }
 
 /// Runs `cluster resume`.

@@ -59,8 +59,9 @@ impl From<Error> for Blocked {
             Blocked::Fail(rpc_error(error))
         } else if error.is(&E::TooManyLearners) {
             Blocked::Wait(format!(
-                "{error}; if etcdctl member list shows a learner with a wrong peer URL, remove it; \
-                 if replicas use all of --max-learners, remove one of them"
+                "{error}; if {} shows a learner with a wrong peer URL, remove it; if replicas use \
+                 all of --max-learners, remove one of them",
+                crate::hints::command_line("member list")
             ))
         } else {
             Blocked::Wait(error.to_string())
@@ -155,9 +156,9 @@ fn find_old<'a>(
     match (&found[..], occupant) {
         ([old], Some(other)) if !other.is_learner && other.name != old.name && !is_in_progress => {
             Err(format!(
-                "--peer-urls belong to voting member {:x}; if it is the replacement, finish with \
-                 etcdctl member remove {:x}",
-                other.id, old.id
+                "--peer-urls belong to voting member {:x}; if it is the replacement, finish with {}",
+                other.id,
+                crate::hints::command_line(&format!("member remove {:x}", old.id))
             ))
         }
         ([old], _) => Ok(Some(old)),

@@ -145,7 +145,7 @@ async fn download(
             progress.get_or_insert_with(|| Progress::bytes("saved", saved.saturating_add(left)));
         bar.set(saved)
     };
-    let outcome = snapshot::receive(stream, file, on_progress).await;
+    let outcome = snapshot::receive(stream, &mut cli::Blocking(file), on_progress).await;
     drop(progress);
 
     let was_cut_short = matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_)));

@@ -10,9 +10,15 @@ use cli::{Call, Command, Exit, Flag, Program, eprint_line, parse, print_line, us
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
 use std::ffi::OsString;
-use std::io::BufRead;
+use std::io::{self, BufRead, BufReader, IsTerminal as _};
 use std::os::unix::ffi::OsStringExt as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// How long to look for lines after the last list while the input stays open. It covers a script
+/// that writes its lines one by one. Waiting for the end of the input would hang other callers.
+const SURPLUS_WAIT: Duration = Duration::from_millis(20);
+/// Maximum number of blank bytes that are skipped after the last list, because they may never end.
+const SURPLUS_BYTES_MAX: usize = 1 << 20;
 
 /// Flags of `txn`.
 pub static FLAGS: &[Flag] =
@@ -33,7 +39,13 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
             let _ = print_line(text);
         }
     };
-    let request = read(call.program, &mut std::io::stdin().lock(), prompt, kv::RANGE_WARNING_WAIT)?;
+    let mut input = Lines::new(BufReader::new(cli::Stdin));
+    let request = read(call.program, &mut input, prompt, kv::RANGE_WARNING_WAIT)?;
+
+    // What a person types ahead is meant for the shell.
+    if !io::stdin().is_terminal() {
+        refuse_surplus(input)?;
+    }
 
     let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Txn(&response))
@@ -46,58 +58,121 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
 /// Exits with code 3 and Go's message at the first invalid line.
 pub fn read(
     program: &'static Program,
-    input: &mut impl BufRead,
+    input: &mut Lines<impl BufRead>,
     prompt: impl Fn(&str),
     delete_delay: Duration,
 ) -> Result<pb::TxnRequest, Exit> {
     prompt("compares:");
-    let compare = read_list(input, compare)?;
+    let compare = input.read_list(compare)?;
 
     prompt("success requests (get, put, del):");
-    let success = read_list(input, |line| request(program, line, delete_delay))?;
+    let success = input.read_list(|line| request(program, line, delete_delay))?;
 
     prompt("failure requests (get, put, del):");
-    let failure = read_list(input, |line| request(program, line, delete_delay))?;
+    let failure = input.read_list(|line| request(program, line, delete_delay))?;
 
     Ok(pb::TxnRequest { compare, success, failure })
 }
 
-/// Parses each line with `item`, up to the next blank line.
-fn read_list<T>(
-    input: &mut impl BufRead,
-    item: impl Fn(&[u8]) -> Result<T, Exit>,
-) -> Result<Vec<T>, Exit> {
-    let mut items = Vec::new();
-    loop {
-        let mut line = Vec::new();
-        input.read_until(b'\n', &mut line).map_err(|e| Exit::input(e.to_string()))?;
-        // A final line without a newline is treated as EOF.
-        let last_byte = line.pop();
-        if last_byte != Some(b'\n') {
-            return Err(Exit::input("EOF"));
-        }
+/// The input of `txn`, with the number of lines read so far.
+pub struct Lines<R> {
+    input: R,
+    count: usize,
+}
 
-        let line = line.trim_ascii();
-        if line.is_empty() {
-            return Ok(items);
+/// A line of the input, without surrounding whitespace.
+#[derive(Clone, Copy)]
+struct Line<'a> {
+    number: usize,
+    bytes: &'a [u8],
+}
+
+impl<R: BufRead> Lines<R> {
+    pub fn new(input: R) -> Lines<R> {
+        Lines { input, count: 0 }
+    }
+
+    /// Parses each line with `item`, up to the next blank line.
+    fn read_list<T>(&mut self, item: impl Fn(Line) -> Result<T, Exit>) -> Result<Vec<T>, Exit> {
+        let mut items = Vec::new();
+        loop {
+            let mut line = Vec::new();
+            self.input.read_until(b'\n', &mut line).map_err(read_error)?;
+            // A final line without a newline is treated as EOF.
+            if !line.ends_with(b"\n") {
+                return Err(Exit::input("EOF"));
+            }
+            self.count += 1;
+
+            let bytes = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line).trim_ascii();
+            if bytes.is_empty() {
+                return Ok(items);
+            }
+            items.push(item(Line { number: self.count, bytes })?);
         }
-        items.push(item(line)?);
     }
 }
 
+impl Line<'_> {
+    fn text(self) -> String {
+        String::from_utf8_lossy(self.bytes).into_owned()
+    }
+
+    /// Returns the error for a line that Go's etcdctl would cut or drop.
+    fn refused(self, reason: &str) -> Exit {
+        Exit::input(format!("invalid txn line {}: {} ({reason})", self.number, self.text()))
+    }
+}
+
+fn read_error(e: io::Error) -> Exit {
+    Exit::input(e.to_string())
+}
+
+/// Fails if a line that is not blank follows the last list.
+fn refuse_surplus(mut lines: Lines<BufReader<cli::Stdin>>) -> Result<(), Exit> {
+    let deadline = Instant::now() + SURPLUS_WAIT;
+
+    for _ in 0..SURPLUS_BYTES_MAX {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        if lines.input.buffer().is_empty()
+            && !cli::Stdin.is_ready_within(time_left).map_err(read_error)?
+        {
+            break;
+        }
+
+        let rest = lines.input.fill_buf().map_err(read_error)?;
+        match rest.first() {
+            None => break,
+            Some(b'\n') => lines.count += 1,
+            Some(byte) if byte.is_ascii_whitespace() => {}
+            Some(_) => {
+                let bytes = rest.split(|byte| *byte == b'\n').next().unwrap_or(rest).trim_ascii();
+                return Err(Line { number: lines.count + 1, bytes }.refused(
+                    "it follows the failure requests; each empty line ends one of the three lists",
+                ));
+            }
+        }
+        lines.input.consume(1);
+    }
+    Ok(())
+}
+
 /// Parses a comparison of the form `TARGET("KEY") OP "VALUE"`.
-fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
-    let text = String::from_utf8_lossy(line).into_owned();
+fn compare(line: Line) -> Result<pb::Compare, Exit> {
+    let text = line.text();
     let malformed = |more: &str| Exit::input(format!("malformed comparison: {text}{more}"));
 
-    let Some(paren) = line.iter().position(|b| *b == b'(') else { return Err(malformed("")) };
-    let target = String::from_utf8_lossy(&line[..paren]).into_owned();
-    let (key, op, value) = parse_compare_parts(&line[paren + 1..]);
-    let (Some(key), Some(value)) = (&key, &value) else {
+    let Some(paren) = line.bytes.iter().position(|b| *b == b'(') else { return Err(malformed("")) };
+    let target = String::from_utf8_lossy(&line.bytes[..paren]).into_owned();
+    let (key, op, value) = parse_compare_parts(&line.bytes[paren + 1..]);
+    let (Some(key), Some((value, rest))) = (&key, &value) else {
         let key = gocompat::quote(key.unwrap_or_default());
-        let value = gocompat::quote(value.unwrap_or_default());
+        let value = gocompat::quote(value.unwrap_or_default().0);
         return Err(malformed(&format!("; got {target}({key}) {op} {value}")));
     };
+    if !rest.is_empty() {
+        return Err(line.refused("text follows the value; write a quote inside it as \\\""));
+    }
 
     let number = |base: u32| {
         let digits = String::from_utf8_lossy(value).into_owned();
@@ -133,7 +208,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
 
 /// Parses the key, operator and value after the opening parenthesis, like
 /// `fmt.Sscanf("%q) %s %q")`. Returns the parts parsed before the first error.
-fn parse_compare_parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>) {
+fn parse_compare_parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Quoted<'_>>) {
     let Some((key, rest)) = parse_quoted(rest.trim_ascii_start()) else {
         return (None, String::new(), None);
     };
@@ -143,12 +218,15 @@ fn parse_compare_parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>
     let op_end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
     let op = String::from_utf8_lossy(&rest[..op_end]).into_owned();
 
-    let value = parse_quoted(rest[op_end..].trim_ascii_start()).map(|(value, _)| value);
+    let value = parse_quoted(rest[op_end..].trim_ascii_start());
     (Some(key), op, value)
 }
 
-/// Parses a leading Go string literal and returns its value and the remaining input.
-fn parse_quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+/// The value of a string literal, and the input after it.
+type Quoted<'a> = (Vec<u8>, &'a [u8]);
+
+/// Parses a leading Go string literal.
+fn parse_quoted(text: &[u8]) -> Option<Quoted<'_>> {
     let quote = *text.first().filter(|b| matches!(b, b'"' | b'`'))?;
 
     // Find the closing quote. Only double quotes support escapes.
@@ -165,33 +243,33 @@ fn parse_quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 /// Parses a request line: `get`, `put` or `del` with that command's flags.
 fn request(
     program: &'static Program,
-    line: &[u8],
+    line: Line,
     delete_delay: Duration,
 ) -> Result<pb::RequestOp, Exit> {
-    let words = words(line);
-    let text = String::from_utf8_lossy(line).into_owned();
+    let words = words(line.bytes).map_err(|reason| line.refused(reason))?;
+    let text = line.text();
     let (name, rest) = match words.split_first() {
         Some((name, rest)) if !rest.is_empty() => (name, rest),
         _ => return Err(Exit::input(format!("invalid txn compare request: {text}"))),
     };
 
-    let name = String::from_utf8_lossy(name).into_owned();
     let invalid = || Exit::input(format!("invalid txn request: {text}"));
-    if !["get", "put", "del"].contains(&name.as_str()) {
-        return Err(invalid());
-    }
+    let Some(name @ ("get" | "put" | "del")) = name.to_str() else { return Err(invalid()) };
     let command = program.root.commands.iter().find(|c| c.name() == name).ok_or_else(invalid)?;
 
-    let rest: Vec<OsString> = rest.iter().cloned().map(OsString::from_vec).collect();
     let flags: Vec<&'static Flag> = command.flags.iter().collect();
-    let Ok(parsed) = parse(&flags, &rest) else {
+    let Ok(parsed) = parse(&flags, rest) else {
         eprint_line(local_usage(program, command));
         return Err(invalid());
     };
 
-    let op = match name.as_str() {
+    if name != "del" && parsed.refuse_args_after(2).is_err() {
+        return Err(line.refused("too many words; put a key or value that has spaces in quotes"));
+    }
+
+    let op = match name {
         "get" => Op::RequestRange(kv::range_request(&parsed)?),
-        "put" => Op::RequestPut(kv::put_request(&parsed, || None)?),
+        "put" => Op::RequestPut(kv::put_request(&parsed, || Ok(Vec::new()))?),
         _ => Op::RequestDeleteRange(kv::delete_request(&parsed, delete_delay)?),
     };
     Ok(pb::RequestOp { request: Some(op) })
@@ -201,43 +279,88 @@ fn local_usage(program: &'static Program, command: &'static Command) -> String {
     usage(program, &[&program.root, command])
 }
 
-/// Splits a line into words at whitespace, like a shell. Double quotes support Go's escapes, and
-/// single quotes are literal.
-pub fn words(line: &[u8]) -> Vec<Vec<u8>> {
+/// Splits a line into words at whitespace. A word that begins with a double quote has Go's escapes,
+/// and one that begins with a single quote is literal.
+///
+/// # Errors
+/// Returns the reason if a quoted word is invalid, is not closed, or goes on after its end.
+pub fn words(line: &[u8]) -> Result<Vec<OsString>, &'static str> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
     while let Some(first) = rest.first() {
         let (word, after) = match first {
-            b'"' if parse_quoted(rest).is_some() => parse_quoted(rest).unwrap_or_default(),
-            b'\'' if rest[1..].contains(&b'\'') => {
-                let end = rest[1..].iter().position(|b| *b == b'\'').unwrap_or_default();
-                (rest[1..=end].to_vec(), &rest[end + 2..])
+            b'"' => parse_quoted(rest).ok_or(
+                "a double quote is not closed, or an escape is invalid; write a backslash as \\\\, \
+                 or use single quotes",
+            )?,
+            b'\'' => {
+                let length = rest[1..].iter().position(|b| *b == b'\'');
+                let length = length.ok_or("a single quote is not closed")?;
+                (rest[1..=length].to_vec(), &rest[length + 2..])
             }
             _ => {
                 let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
                 (rest[..end].to_vec(), &rest[end..])
             }
         };
+        if after.first().is_some_and(|byte| !byte.is_ascii_whitespace()) {
+            return Err("text follows a closing quote; write a quote inside double quotes as \\\"");
+        }
 
-        words.push(word);
+        words.push(OsString::from_vec(word));
         rest = after.trim_ascii_start();
     }
-    words
+    Ok(words)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn compare(bytes: &[u8]) -> Result<pb::Compare, Exit> {
+        super::compare(Line { number: 1, bytes })
+    }
+
     #[test]
-    fn lines_split_as_in_a_shell() {
-        assert_eq!(words(b"put \"a b\" 'c \"d'  e"), [&b"put"[..], b"a b", b"c \"d", b"e"]);
-        assert_eq!(words(b"put 'unclosed x"), [&b"put"[..], b"'unclosed", b"x"]);
+    fn lines_split_at_whitespace_outside_quotes() {
+        assert_eq!(words(b"put \"a b\" 'c \"d'  e").unwrap(), ["put", "a b", "c \"d", "e"]);
+        assert_eq!(words(br#"put it's {"a":1}"#).unwrap(), ["put", "it's", r#"{"a":1}"#]);
+    }
+
+    #[test]
+    fn line_that_would_be_cut_or_split_is_refused() {
+        let read = |text: String| {
+            read(&crate::PROGRAM, &mut Lines::new(text.as_bytes()), |_| {}, Duration::ZERO)
+        };
+
+        for line in [
+            r#"del "/share/C:\data\old report""#,
+            r#"put k "costs \$5 now""#,
+            r#"put k "unclosed"#,
+            "put 'unclosed x",
+            r#"del "a"b"#,
+            r#"put k 'it's'"#,
+            r#"put k "{"a":1}""#,
+            r#"put k {"a": 1}"#,
+            "get a b c",
+        ] {
+            let exit = read(format!("\nget k\n{line}\n\n\n")).unwrap_err();
+            let start = format!("invalid txn line 3: {line} (");
+            assert!(exit.code == 3 && exit.error.unwrap().starts_with(&start), "{line}");
+        }
+
+        for line in [r#"val("k") = "{"a":1}""#, r#"mod("a") > "1" && mod("b") > "1""#] {
+            let exit = read(format!("{line}\n\n\n\n")).unwrap_err();
+            assert!(exit.error.unwrap().starts_with("invalid txn line 1: "), "{line}");
+        }
+
+        let clean = "ver(\"k\") = \"0\"\n\nput k v\n\n\n";
+        assert_eq!(read(format!("\u{feff}{}", clean.replace('\n', "\r\n"))), read(clean.into()));
     }
 
     #[test]
     fn comparison_parsing_matches_go() {
-        let c = compare(br#"mod("k\x01") > "7" trailing"#).unwrap();
+        let c = compare(br#"mod("k\x01") > "7""#).unwrap();
         assert_eq!(
             (c.key.as_ref(), c.target_union),
             (&b"k\x01"[..], Some(TargetUnion::ModRevision(7)))

@@ -12,7 +12,7 @@ use client::{Client, Watch, prefix_end};
 
 use std::ffi::{OsStr, OsString};
 use std::io::BufRead as _;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Command, Stdio};
 use tokio::sync::{broadcast, mpsc};
 
@@ -81,10 +81,15 @@ fn parse_args(parsed: &Parsed) -> Result<WatchArgs, String> {
         _ if !env_key.is_empty() => {
             return Err(format!("{BAD_COUNT} (found conflicting environment key)"));
         }
-        [key, range_end] => (key.clone(), range_end.clone()),
-        // As in Go, only the key is used if there are more than two arguments.
-        [key, ..] => (key.clone(), Vec::new()),
+        [key] => (key.clone(), Vec::new()),
+        [key, range_end, ..] => (key.clone(), range_end.clone()),
     };
+    if parsed.refuse_args_in(2..args.len()).is_err() {
+        return Err(format!(
+            "{BAD_COUNT} (quote a key that has spaces, or put -- before a command)"
+        ));
+    }
+
     Ok(WatchArgs { key, range_end, command: command.to_vec() })
 }
 
@@ -249,8 +254,7 @@ fn interactive(call: &mut Call) -> Result<(), Exit> {
                 }
             };
 
-            let args: Vec<OsString> =
-                txn::words(&line).into_iter().map(OsString::from_vec).collect();
+            let args = txn::words(&line).map_err(Exit::input)?;
             match args.split_first() {
                 None => {
                     let line = String::from_utf8_lossy(&line);
@@ -278,7 +282,7 @@ fn interactive(call: &mut Call) -> Result<(), Exit> {
 fn read_lines() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || {
-        let mut input = std::io::stdin().lock();
+        let mut input = std::io::BufReader::new(cli::Stdin);
         loop {
             let mut line = Vec::new();
             let line = match input.read_until(b'\n', &mut line) {

@@ -22,12 +22,10 @@ use bytes::Bytes;
 use cli::{Call, Command, Exit, Flag, Kind, print_line};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
-use std::io::{self, BufRead, IsTerminal as _};
+use std::io::{self, IsTerminal as _};
 use std::path::Path;
 
 const ROOT: &str = "root";
-/// Maximum number of bytes read for the password line.
-const BYTES_MAX: u64 = 1 << 16;
 /// Maximum password length that bcrypt supports, in bytes.
 const PASSWORD_MAX: usize = 72;
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
@@ -200,40 +198,23 @@ fn plan_change(
 }
 
 /// Reads the new password from `--password-file`, standard input or a terminal prompt.
-fn read_password(call: &Call) -> Result<Vec<u8>, Exit> {
-    let name = call.parsed.text("password-file");
-    if name.is_empty() && io::stdin().is_terminal() {
-        return cli::prompt::new_password(ROOT).map(String::into_bytes);
+fn read_password(call: &Call) -> Result<String, Exit> {
+    match call.parsed.text("password-file") {
+        "" if io::stdin().is_terminal() => cli::prompt::new_password(ROOT),
+        "" => cli::prompt::read_new_password(cli::Stdin),
+        name => {
+            let file = std::fs::File::open(name).map_err(|e| {
+                let reason = gocompat::format_os_error(&e);
+                Exit::error(format!("failed to read the password from {name}: {reason}"))
+            })?;
+            cli::prompt::read_new_password(file)
+        }
     }
-
-    let line = match name {
-        "" => first_line(io::stdin().lock()),
-        name => std::fs::File::open(name).and_then(|file| first_line(io::BufReader::new(file))),
-    };
-    line.map_err(|e| {
-        let from = if name.is_empty() { "standard input" } else { name };
-        Exit::error(format!(
-            "failed to read the password from {from}: {}",
-            gocompat::format_os_error(&e)
-        ))
-    })
-}
-
-/// Reads the first line, without its line ending and without waiting for EOF.
-fn first_line(input: impl BufRead) -> io::Result<Vec<u8>> {
-    let mut line = Vec::new();
-    input.take(BYTES_MAX).read_until(b'\n', &mut line)?;
-
-    let line = line.strip_suffix(b"\n").unwrap_or(&line);
-    Ok(line.strip_suffix(b"\r").unwrap_or(line).to_vec())
 }
 
 /// Reads the new password and hashes it with a salt that is the same on all members.
 fn hash_password(call: &Call, cost: u32, member: &MemberState) -> Result<Bytes, Exit> {
     let line = read_password(call)?;
-    if line.is_empty() {
-        return Err(Exit::error("no password was given: the first line of the input is empty"));
-    }
     if line.len() > PASSWORD_MAX {
         return Err(Exit::error(format!("bcrypt: password length exceeds {PASSWORD_MAX} bytes")));
     }

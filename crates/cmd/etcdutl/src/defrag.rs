@@ -20,6 +20,8 @@ pub static FLAGS: &[Flag] = &[Flag::new(
 
 /// Runs `defrag --data-dir DIR`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
+    call.parsed.refuse_args_after(0)?;
+
     let dir = call.parsed.text("data-dir").to_owned();
     let db = Path::new(&dir).join("member/snap/db");
 

@@ -46,6 +46,8 @@ const fn minor(major: u64, minor: u64) -> Version {
 
 /// Runs `migrate --data-dir DIR --target-version X.Y`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
+    call.parsed.refuse_args_after(0)?;
+
     let target = parse_target(call.parsed.text("target-version")).map_err(Exit::arguments)?;
     let dir = Path::new(call.parsed.text("data-dir"));
     let path = dir.join("member/snap/db");

@@ -10,6 +10,7 @@ use store::offline;
 
 pub const COMMAND: Command = Command {
     usage: "split <filename> <prefix> [prefix...] --output {output file}",
+    has_binary_args: true,
     short: "Copies the keys under prefixes into a new snapshot, with their revisions",
     long: "Copies the keys under prefixes into a new snapshot, with their revisions.\n\nThe new \
            snapshot has the history and the leases of those keys, all users and roles, and the \

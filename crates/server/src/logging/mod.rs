@@ -241,7 +241,7 @@ pub fn eprint_line(text: &str) {
 
 /// Writes to stderr, ignoring errors because there is nowhere to report them.
 fn write_stderr(text: &str) {
-    let _ = io::stderr().write_all(text.as_bytes());
+    let _ = cli::Blocking(io::stderr()).write_all(text.as_bytes());
 }
 
 /// A destination for log lines.
@@ -297,8 +297,8 @@ fn sinks(outputs: &[String], open: OpenFile<'_>) -> Result<Vec<Sink>, String> {
 
 fn sink(output: &str, open: OpenFile<'_>) -> Result<Box<dyn Write + Send>, String> {
     let path = match output {
-        "default" | "stderr" => return Ok(Box::new(io::stderr())),
-        "stdout" => return Ok(Box::new(io::stdout())),
+        "default" | "stderr" => return Ok(Box::new(cli::Blocking(io::stderr()))),
+        "stdout" => return Ok(Box::new(cli::Blocking(io::stdout()))),
         path => output_path(path)?,
     };
 

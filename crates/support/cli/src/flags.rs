@@ -1,9 +1,10 @@
 //! Flag definitions and parsing, with pflag's syntax and error messages.
 
-use super::Command;
+use super::{Command, Exit};
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 
 /// The type of a flag's value.
@@ -121,6 +122,8 @@ pub struct Parsed {
     pub args: Vec<Vec<u8>>,
     /// Number of positional arguments before `--`, if it was present.
     pub before_dash: Option<usize>,
+    /// Indexes of the positional arguments that are the word `true` right after a switch.
+    true_after_flag: Vec<usize>,
 }
 
 impl std::fmt::Debug for Parsed {
@@ -181,6 +184,32 @@ impl Parsed {
         }
     }
 
+    /// Refuses positional arguments beyond the first `count`, which Go's tools drop.
+    /// Those that change no meaning may stay: an empty one, and `true` after a switch.
+    ///
+    /// # Errors
+    /// Exits with code 128, naming the first such argument.
+    pub fn refuse_args_after(&self, count: usize) -> Result<(), Exit> {
+        self.refuse_args_in(count..self.args.len())
+    }
+
+    /// Like [`Parsed::refuse_args_after`], for the arguments at `indexes`.
+    ///
+    /// # Errors
+    /// Exits with code 128, naming the first such argument.
+    pub fn refuse_args_in(&self, mut indexes: Range<usize>) -> Result<(), Exit> {
+        let has_meaning =
+            |index: &usize| !self.args[*index].is_empty() && !self.true_after_flag.contains(index);
+        let Some(index) = indexes.find(has_meaning) else { return Ok(()) };
+
+        let remedy = match &self.args[index][..] {
+            b"false" => "to turn a flag off, write --FLAG=false",
+            _ => "put a value that has spaces in quotes, and separate a flag's items with commas",
+        };
+        let arg = gocompat::quote(&self.args[index]);
+        Err(Exit::arguments(format!("unexpected argument {arg}; {remedy}")))
+    }
+
     /// Returns the value of a flag of any type.
     pub fn value(&self, name: &str) -> Option<&Value> {
         self.values.get(name)
@@ -226,22 +255,38 @@ pub fn parse(flags: &[&'static Flag], args: &[OsString]) -> Result<Parsed, Strin
 
     let mut args = args.iter();
     while let Some(arg) = args.next() {
-        let text = arg.to_string_lossy();
-        if text == "--" {
+        let arg = arg.as_bytes();
+        if arg == b"--" {
             parsed.before_dash = Some(parsed.args.len());
             parsed.args.extend(args.map(|arg| arg.as_bytes().to_vec()));
             return Ok(parsed);
         }
+        if arg.len() < 2 || !arg.starts_with(b"-") {
+            parsed.args.push(arg.to_vec());
+            continue;
+        }
 
-        if let Some(long) = text.strip_prefix("--") {
-            long_flag(&mut parsed, flags, &text, long, &mut args)?;
-        } else if text.len() > 1 && text.starts_with('-') {
-            short_flags(&mut parsed, flags, &text, &mut args)?;
-        } else {
-            parsed.args.push(arg.as_bytes().to_vec());
+        let remaining = args.len();
+        let text = as_text(arg)?;
+        match text.strip_prefix("--") {
+            Some(long) => long_flag(&mut parsed, flags, text, long, &mut args)?,
+            None => short_flags(&mut parsed, flags, text, &mut args)?,
+        }
+
+        let is_followed_by_true = args.as_slice().first().is_some_and(|next| next == "true");
+        if is_followed_by_true && args.len() == remaining {
+            parsed.true_after_flag.push(parsed.args.len());
         }
     }
     Ok(parsed)
+}
+
+/// Returns an argument as text.
+///
+/// # Errors
+/// The argument is not UTF-8. The message leaves it out, because it may be a password.
+pub fn as_text(arg: &[u8]) -> Result<&str, String> {
+    std::str::from_utf8(arg).map_err(|e| format!("an argument is not UTF-8 text: {e}"))
 }
 
 fn long_flag<'a>(
@@ -267,7 +312,7 @@ fn long_flag<'a>(
     let value = match (value, flag.kind) {
         (Some(value), _) => value,
         (None, Kind::Bool) => "true".into(),
-        (None, _) => next_arg(args).ok_or_else(|| format!("flag needs an argument: --{name}"))?,
+        (None, _) => next_arg(args)?.ok_or_else(|| format!("flag needs an argument: --{name}"))?,
     };
     set(parsed, flag, &value)
 }
@@ -298,7 +343,7 @@ fn short_flags<'a>(
 
         // The value is the rest of the cluster, as in `-wjson`, or else the next argument.
         let value = match rest {
-            "" => next_arg(args)
+            "" => next_arg(args)?
                 .ok_or_else(|| format!("flag needs an argument: '{letter}' in {cluster}"))?,
             rest => rest.to_owned(),
         };
@@ -307,8 +352,8 @@ fn short_flags<'a>(
     Ok(())
 }
 
-fn next_arg<'a>(args: &mut impl Iterator<Item = &'a OsString>) -> Option<String> {
-    args.next().map(|arg| arg.to_string_lossy().into_owned())
+fn next_arg<'a>(args: &mut impl Iterator<Item = &'a OsString>) -> Result<Option<String>, String> {
+    args.next().map(|arg| as_text(arg.as_bytes()).map(str::to_owned)).transpose()
 }
 
 fn set(parsed: &mut Parsed, flag: &Flag, text: &str) -> Result<(), String> {
@@ -404,6 +449,35 @@ mod tests {
             (&[b"a".to_vec(), b"-b".to_vec()][..], Some(1))
         );
         assert!(p.is_set("limit") && !p.is_set("endpoints"));
+    }
+
+    #[test]
+    fn surplus_arguments_are_refused_unless_they_change_nothing() {
+        let is_accepted = |args: &[&str]| read(args).unwrap().refuse_args_after(1).is_ok();
+
+        assert!(is_accepted(&["a", "", "--prefix", "true"]));
+        for args in [
+            &["a", "b"][..],
+            &["a", "true"],
+            &["a", "--prefix", "false"],
+            &["a", "--endpoints", "x", "true"],
+        ] {
+            assert!(!is_accepted(args), "{args:?}");
+        }
+    }
+
+    #[test]
+    fn flag_values_must_be_utf8() {
+        let flags: Vec<&'static Flag> = FLAGS.iter().collect();
+        let read = |args: &[&[u8]]| {
+            let args: Vec<_> = args.iter().map(|arg| OsStr::from_bytes(arg).to_owned()).collect();
+            parse(&flags, &args)
+        };
+
+        assert_eq!(read(&[b"\xff"]).unwrap().args, [b"\xff"]);
+        for args in [&[&b"--endpoints=\xff"[..]][..], &[b"--endpoints", b"\xff"], &[b"-w\xff"]] {
+            assert!(read(args).unwrap_err().contains("not UTF-8"));
+        }
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub mod progress;
 pub mod prompt;
 mod redact;
 pub mod signals;
+mod stdio;
 pub mod suggest;
 pub mod table;
 pub mod terminal;
@@ -36,6 +37,7 @@ pub use flags::{Flag, Kind, Parsed, Value, parse};
 pub use help::{flag_usages, usage};
 pub use out::{Out, eprint, eprint_line, print, print_line};
 pub use redact::{command_line, redact_flag_value};
+pub use stdio::{Blocking, Stdin};
 
 use std::ffi::{OsStr, OsString};
 
@@ -61,6 +63,8 @@ pub struct Command {
     pub exact_args: Option<usize>,
     /// The minimum and optional maximum number of positional arguments.
     pub range_args: (usize, Option<usize>),
+    /// Whether positional arguments may be any bytes, as keys are. Otherwise they must be UTF-8.
+    pub has_binary_args: bool,
     /// Whether to omit the command from help and suggestions.
     pub hidden: bool,
     /// Whether the command exists only in oxetcd. Such a command cannot be abbreviated, so that it
@@ -87,6 +91,7 @@ impl Command {
         valid_args: &[],
         exact_args: None,
         range_args: (0, None),
+        has_binary_args: false,
         hidden: false,
         is_extension: false,
         run: None,
@@ -189,8 +194,8 @@ impl Call {
         &self.parsed.args
     }
 
-    /// Returns a positional argument, lossily converted to UTF-8, or an empty string if it is
-    /// missing.
+    /// Returns a positional argument, or an empty string if it is missing. The conversion is lossy
+    /// only in a command that [has binary arguments](Command::has_binary_args).
     pub fn arg(&self, index: usize) -> String {
         let Some(arg) = self.parsed.args.get(index) else { return String::new() };
         String::from_utf8_lossy(arg).into_owned()
@@ -298,6 +303,12 @@ fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
     let Some(command) = path.last() else { return Ok(()) };
 
     check_arg_count(command, parsed.args.len())?;
+
+    if !command.has_binary_args {
+        for arg in &parsed.args {
+            flags::as_text(arg)?;
+        }
+    }
 
     if !command.valid_args.is_empty()
         && let Some(arg) = parsed.args.first()

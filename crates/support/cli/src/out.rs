@@ -5,7 +5,7 @@
 //! error would let a command print forever with no reader. Sockets are unaffected, and the client
 //! handles their errors.
 
-use crate::Exit;
+use crate::{Blocking, Exit};
 use signal_hook::consts::SIGPIPE;
 use signal_hook::low_level::emulate_default_handler;
 use std::fmt::Display;
@@ -19,7 +19,7 @@ const SIGNAL_EXIT_BASE: i32 = 128;
 /// # Errors
 /// Fails if stdout cannot be written. See [`Out::line`].
 pub fn print(text: impl AsRef<[u8]>) -> Result<(), Exit> {
-    let mut out = io::stdout().lock();
+    let mut out = Blocking(io::stdout().lock());
     out.write_all(text.as_ref()).map_err(|e| failed(&e))?;
     out.flush().map_err(|e| failed(&e))
 }
@@ -39,7 +39,7 @@ pub fn eprint_line(text: impl Display) {
 
 /// Prints to stderr without a trailing newline.
 pub fn eprint(text: impl AsRef<[u8]>) {
-    match io::stderr().lock().write_all(text.as_ref()) {
+    match Blocking(io::stderr().lock()).write_all(text.as_ref()) {
         Err(e) if e.kind() == ErrorKind::BrokenPipe => exit_with_sigpipe(),
         // Ignore write errors other than a closed pipe, because there is nowhere to report that
         // stderr failed.
@@ -48,12 +48,12 @@ pub fn eprint(text: impl AsRef<[u8]>) {
 }
 
 /// A buffered writer for stdout. It is flushed when full and by [`Out::flush`].
-pub struct Out(BufWriter<StdoutLock<'static>>);
+pub struct Out(BufWriter<Blocking<StdoutLock<'static>>>);
 
 impl Out {
     #[allow(clippy::new_without_default, reason = "construction locks stdout")]
     pub fn new() -> Out {
-        Out(BufWriter::new(io::stdout().lock()))
+        Out(BufWriter::new(Blocking(io::stdout().lock())))
     }
 
     /// Writes `text` followed by a newline.

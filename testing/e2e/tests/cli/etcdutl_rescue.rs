@@ -60,8 +60,8 @@ fn reset_root_sets_password_or_disables_auth() {
     server.stop();
 
     for (line, input, code, text) in [
-        ("--data-dir data", "", 1, "no password was given"),
-        ("--data-dir data", "\nsecond line\n", 1, "no password was given"),
+        ("--data-dir data", "", 128, "empty password"),
+        ("--data-dir data", "\nsecond line\n", 128, "empty password"),
         (
             "--data-dir data --password-file no-such-file",
             "",

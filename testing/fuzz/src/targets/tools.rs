@@ -46,13 +46,13 @@ pub const TXN_LINES: Target = Target {
         ])
     },
     run: |input| {
-        let words = etcdctl::decoders::words(input);
+        let words = etcdctl::decoders::words(input).unwrap_or_default();
         assert!(
-            words.iter().map(Vec::len).sum::<usize>() <= 2 * input.len(),
+            words.iter().map(|word| word.len()).sum::<usize>() <= 2 * input.len(),
             "split words should total at most twice the input length"
         );
-        let read =
-            etcdctl::decoders::read_txn(&etcdctl::PROGRAM, &mut &input[..], |_| {}, Duration::ZERO);
+        let lines = &mut etcdctl::decoders::TxnLines::new(input);
+        let read = etcdctl::decoders::read_txn(&etcdctl::PROGRAM, lines, |_| {}, Duration::ZERO);
         read.map_err(|exit| assert!(exit.error.is_some_and(|text| !text.is_empty()))).is_ok()
     },
     ..EMPTY

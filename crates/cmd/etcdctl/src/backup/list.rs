@@ -15,7 +15,7 @@ pub const COMMAND: Command = Command {
 };
 
 fn run(call: &mut Call) -> Result<(), Exit> {
-    crate::globals::apply_environment(call);
+    crate::globals::apply_environment(call)?;
     let is_json = super::is_json(call)?;
     let inventory = super::open(call, &Steps::default()).map_err(Exit::error)?.inventory;
 

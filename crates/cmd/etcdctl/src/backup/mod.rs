@@ -177,7 +177,7 @@ fn describe(choice: &Choice) -> (String, Value) {
 }
 
 fn verify(call: &mut Call) -> Result<(), Exit> {
-    crate::globals::apply_environment(call);
+    crate::globals::apply_environment(call)?;
     let is_json = is_json(call)?;
     let steps = Steps::cancelable()?;
 
@@ -221,7 +221,7 @@ fn verify(call: &mut Call) -> Result<(), Exit> {
 }
 
 fn restore(call: &mut Call) -> Result<(), Exit> {
-    crate::globals::apply_environment(call);
+    crate::globals::apply_environment(call)?;
     let is_json = is_json(call)?;
     let flags = &call.parsed;
     let file = flags.text("output");

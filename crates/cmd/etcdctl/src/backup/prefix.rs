@@ -25,6 +25,7 @@ const TXN_BYTES: usize = 512 << 10;
 
 pub const COMMAND: Command = Command {
     usage: "restore-prefix <url> <prefix> [prefix...] --to {revision or time} [options]",
+    has_binary_args: true,
     short: "Restores the keys under prefixes into a running cluster",
     long: "Restores the keys under prefixes into a running cluster. Keys are created, updated and \
            deleted to match the backup, and get new revisions.\n\nThis is not atomic: it writes up \

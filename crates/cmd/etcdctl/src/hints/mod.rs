@@ -252,6 +252,12 @@ pub fn compaction_command(connection_flags: &str) -> String {
     )
 }
 
+/// Like [`HintContext::command_line`], for the cluster that the command has connected to first.
+pub fn command_line(args: &str) -> String {
+    let contexts = CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner);
+    contexts.first().cloned().unwrap_or_default().command_line(args)
+}
+
 /// Suppresses the hints, for commands that have already reported their failures.
 pub fn suppress() {
     CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).clear();

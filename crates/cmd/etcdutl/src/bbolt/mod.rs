@@ -55,6 +55,7 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "keys <bbolt-file> <buckets>",
+            has_binary_args: true,
             short: "print a list of keys in the given (sub)bucket in bbolt database",
             flags: &[Flag::new("format", Kind::Text, "auto", FORMAT).short('f')],
             range_args: (2, None),
@@ -63,6 +64,7 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "get PATH [BUCKET..] KEY",
+            has_binary_args: true,
             short: "get the value of a key from a (sub)bucket in a bbolt database",
             flags: &[
                 Flag::new("format", Kind::Text, "auto", FORMAT),
@@ -123,6 +125,7 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "stats <bbolt-file> [prefix]",
+            has_binary_args: true,
             short: "print stats of bbolt database",
             range_args: (1, Some(2)),
             run: Some(stats::run),

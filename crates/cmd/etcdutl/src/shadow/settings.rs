@@ -88,6 +88,9 @@ impl Settings {
             );
         }
 
+        if parsed.nanoseconds("duration") < 0 || parsed.nanoseconds("hash-interval") < 0 {
+            return Err(Exit::arguments("--duration and --hash-interval must not be negative"));
+        }
         if duration("interval") < INTERVAL_MIN {
             return Err(Exit::arguments("--interval must be at least 10ms"));
         }
@@ -143,16 +146,24 @@ fn outside_member(parsed: &Parsed, flag: &str, member: &Layout) -> Result<PathBu
 
 /// Builds the client's configuration. etcdctl's variables stand in for flags that are not given.
 fn client_config(parsed: &Parsed) -> Result<client::Config, Exit> {
-    let variable = |flag: &str| {
-        let value = std::env::var(format!("ETCDCTL_{}", flag.to_uppercase())).ok();
-        value.filter(|value| !value.is_empty() && !parsed.is_set(flag))
-    };
-    let text = |flag: &str| variable(flag).unwrap_or_else(|| parsed.text(flag).to_owned());
+    const SHARED: [&str; 7] =
+        ["endpoints", "cert", "key", "cacert", "insecure-skip-tls-verify", "user", "password"];
 
-    let endpoints = match variable("endpoints") {
-        Some(list) => list.split(',').map(str::to_owned).collect(),
-        None => parsed.list("endpoints").to_vec(),
-    };
+    let mut parsed = parsed.clone();
+    for flag in super::COMMAND.flags.iter().filter(|flag| SHARED.contains(&flag.name)) {
+        let name = format!("ETCDCTL_{}", flag.name.to_uppercase().replace('-', "_"));
+        let value = std::env::var_os(&name).unwrap_or_default();
+        if value.is_empty() || parsed.is_set(flag.name) {
+            continue;
+        }
+
+        let text = value.to_str().ok_or_else(|| "it is not UTF-8 text".to_owned());
+        let value = text.and_then(|text| cli::Value::parse(flag.kind, text));
+        parsed.set(flag, value.map_err(|e| Exit::arguments(format!("{name} is invalid ({e})")))?);
+    }
+
+    let text = |flag: &str| parsed.text(flag).to_owned();
+    let endpoints = parsed.list("endpoints").iter().map(|endpoint| endpoint.trim());
 
     let tls = client::Tls {
         cert: text("cert"),

@@ -69,6 +69,8 @@ const FLAGS: &[Flag] = &[
 ];
 
 fn start(call: &mut Call) -> Result<(), Exit> {
+    call.parsed.refuse_args_after(0)?;
+
     logging::init(&Settings::default()).map_err(fail)?;
     LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
 
