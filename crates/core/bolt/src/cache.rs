@@ -15,7 +15,7 @@ use crate::sync::{Mutex, MutexGuard};
 use fnv::FnvBuildHasher;
 use std::collections::hash_map::IntoValues;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 #[expect(
     clippy::disallowed_types,
@@ -35,8 +35,8 @@ const SHARD_BYTES_MIN: usize = 6 << 20;
 #[derive(Debug)]
 pub(crate) struct ShardedCache {
     shards: Box<[Mutex<Cache>]>,
-    /// Size in bytes of the largest page that goes into `shards`.
-    page_bytes_max: usize,
+    /// Size of the whole cache in bytes.
+    budget: AtomicUsize,
     /// Holds the larger pages. A cache can exceed its budget by a page in each generation, and that
     /// excess must not be multiplied by the number of shards.
     oversized: Mutex<Cache>,
@@ -51,7 +51,7 @@ impl ShardedCache {
 
         ShardedCache {
             shards: (0..count).map(|_| Mutex::new(Cache::new(shard_budget))).collect(),
-            page_bytes_max: if count == 1 { usize::MAX } else { shard_budget / 2 },
+            budget: AtomicUsize::new(budget),
             oversized: Mutex::new(Cache::new(budget / 4)),
             has_oversized: AtomicBool::new(false),
         }
@@ -80,11 +80,21 @@ impl ShardedCache {
     }
 
     pub fn clear(&self) {
-        for shard in self.shards.iter().chain([&self.oversized]) {
+        let budget = self.budget.load(Ordering::Relaxed);
+        let shards = self.shards.iter().map(|shard| (shard, budget / self.shards.len()));
+
+        for (shard, budget) in shards.chain([(&self.oversized, budget / 4)]) {
             let mut cache = lock(shard);
-            let empty = Cache::new(cache.budget);
-            let _freed_without_the_lock = std::mem::replace(&mut *cache, empty);
+            let _freed_without_the_lock = std::mem::replace(&mut *cache, Cache::new(budget));
             drop(cache);
+        }
+    }
+
+    /// Empties the cache and gives it a new budget, unless it has that budget already.
+    pub fn resize(&self, budget: usize) {
+        if self.budget.load(Ordering::Relaxed) != budget {
+            self.budget.store(budget, Ordering::Relaxed);
+            self.clear();
         }
     }
 
@@ -96,7 +106,8 @@ impl ShardedCache {
     }
 
     fn destination(&self, page: &Page) -> MutexGuard<'_, Cache> {
-        if page.len() <= self.page_bytes_max {
+        let count = self.shards.len();
+        if count == 1 || page.len() <= self.budget.load(Ordering::Relaxed) / count / 2 {
             return self.shard(page.id);
         }
 

@@ -267,6 +267,11 @@ impl Db {
     pub fn page_size(&self) -> u32 {
         self.0.page_size as u32
     }
+
+    /// Changes [`Options::cache_bytes`]. If that differs, the cached pages are dropped.
+    pub fn resize_cache(&self, cache_bytes: usize) {
+        self.0.cache.resize(cache_bytes);
+    }
 }
 
 /// Adds the pages in `[from, to)` to the freelist, except those in `taken`.

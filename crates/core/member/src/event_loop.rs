@@ -40,6 +40,8 @@ pub enum Input<T> {
     ActivePeers(BTreeMap<MemberId, u64>),
     /// The state of unfinished I/O. The runtime must supply this input once per tick.
     Io(crate::IoProgress),
+    /// The memory limit of the process has changed.
+    MemoryLimit(crate::memory::MemoryPlan),
     /// The WAL writer executed and synced a batch of tasks.
     WalSynced(Box<WalSynced>),
     /// An [`Output::Apply`] job finished.
@@ -186,6 +188,7 @@ impl<T: Responder> Member<T> {
             Input::SnapshotStatus { to, arrived } => self.report_snapshot(to, arrived),
             Input::ActivePeers(since_ms) => self.active_since = since_ms,
             Input::Io(progress) => self.health.io = progress,
+            Input::MemoryLimit(plan) => self.on_memory_limit(plan),
             Input::WalSynced(done) => self.on_wal_synced(*done),
             Input::ApplyDone(done) => self.on_applied(*done),
             Input::FlushDone(done) => {

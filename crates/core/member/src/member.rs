@@ -73,6 +73,8 @@ pub struct Member<T> {
     // Requests in progress.
     pub(crate) ids: IdGenerator,
     pub(crate) backpressure: backpressure::Backpressure<crate::Call<T>>,
+    /// The current memory limit, if it has changed since the start.
+    pub(crate) resized_memory: Option<crate::memory::MemoryPlan>,
     pub(crate) proposals: Proposals<T>,
     pub(crate) reads: read_index::ReadIndexQueue<T>,
     pub(crate) forwarder: forward::Forwarder<T>,

@@ -58,7 +58,7 @@ pub(crate) struct MemoryCounts {
 
 /// Bounds on the memory that one request may use, in bytes. Only the member that has the
 /// client checks them, so members with different limits still reach the same state.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryLimits {
     /// Maximum size of a response that is built in memory.
     pub response: usize,

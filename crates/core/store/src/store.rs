@@ -640,6 +640,16 @@ impl Store {
         (state, changes)
     }
 
+    /// Changes [`Options::cache_bytes`] and [`Options::memory_limits`]. Returns whether the limits
+    /// have changed, which readers see only in the next published state.
+    pub fn set_memory(&mut self, cache_bytes: usize, limits: MemoryLimits) -> bool {
+        self.options.cache_bytes = cache_bytes;
+        self.options.memory_limits = limits;
+        self.db.resize_cache(cache_bytes);
+
+        std::mem::replace(&mut self.state.memory_limits, limits) != limits
+    }
+
     pub(crate) fn set(&mut self, bucket: &'static str, key: &[u8], value: Option<Bytes>) {
         self.dirty_bytes += key.len() + value.as_ref().map_or(0, Bytes::len) + 64;
         let key = Bytes::copy_from_slice(key);

@@ -73,7 +73,7 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
         let given = config.background_cpu_percent;
         return Err(format!("--background-cpu-percent must be from 1 to 100 (set to {given})"));
     }
-    if (1..super::memory::LIMIT_MIN as u64).contains(&config.memory_limit) {
+    if (1..super::MemoryPlan::LIMIT_MIN as u64).contains(&config.memory_limit) {
         let given = config.memory_limit;
         return Err(format!("--memory-limit must be at least 128MiB (set to {given} bytes)"));
     }

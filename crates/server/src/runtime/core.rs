@@ -303,6 +303,10 @@ impl Core {
                 wal_calls: self.shared.pending_io.wal_calls(),
             };
             self.member.handle(now, Input::Io(progress))?;
+
+            if let Some(plan) = self.shared.memory.take_new_plan() {
+                self.member.handle(now, Input::MemoryLimit(plan))?;
+            }
         }
 
         if self.shared.tenant_limits.as_ref().is_some_and(|limits| limits.take_tenant_full()) {

@@ -12,7 +12,7 @@ pub fn run(
     inbox: &Inbox,
     shared: Arc<Shared>,
 ) {
-    super::memory::use_background_arena(shared.memory.plan);
+    super::memory::use_background_arena(shared.memory.plan());
 
     let mut defragment_seconds = 0.0;
     for job in jobs {

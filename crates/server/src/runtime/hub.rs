@@ -521,7 +521,7 @@ impl Runner {
     /// Returns this hub's share of the memory for unread events, if memory is short.
     fn backlog_limit(&self) -> Option<usize> {
         let memory = &self.shared.memory;
-        memory.is_short().then(|| memory.plan.queue() / self.queue.hubs)
+        memory.is_short().then(|| memory.plan().queue() / self.queue.hubs)
     }
 
     /// Returns `first` and the messages that are queued behind it, with the previous values that

@@ -4,12 +4,13 @@
 //! equivalent data is on the heap (the page cache, the key index and unflushed changes), so every
 //! page of the process is locked when first used.
 
-use crate::config::{Config, MemoryPlan};
+use crate::config::{Config, MemoryPlan, memory_plan};
 use member::Fatal;
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use std::cell::Cell;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 /// Bit mask of the `CAP_IPC_LOCK` capability.
 const IPC_LOCK: u64 = 1 << 14;
@@ -23,17 +24,57 @@ const GROWTH_PER_MS: usize = 4 << 20;
 const MEASURE_INTERVAL_MS: (usize, usize) = (10, 1000);
 /// Bytes that an idle process without data uses, apart from its code.
 const IDLE_BYTES: usize = 8 << 20;
+/// Time between two readings of the cgroup's limit.
+const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// The monitor pauses at least this many times as long as a measurement takes.
+const MEASURE_PAUSE_FACTOR: u32 = 20;
 
 /// The memory limit, and how close the process is to it.
 #[derive(Debug)]
 pub struct Memory {
-    pub plan: MemoryPlan,
+    limit: AtomicUsize,
+    /// When to read the cgroup's limit again, or `None` if `--memory-limit` is given.
+    next_reading: Mutex<Option<Instant>>,
+    /// Whether the member has yet to learn the current limit.
+    is_new: AtomicBool,
     is_short: AtomicBool,
 }
 
 impl Memory {
-    pub fn new(plan: MemoryPlan) -> Memory {
-        Memory { plan, is_short: false.into() }
+    /// Takes `--memory-limit` in bytes. With 0, the limit follows that of the cgroup or machine.
+    pub fn new(given_limit: u64) -> Memory {
+        Memory {
+            limit: memory_plan(given_limit).limit.into(),
+            next_reading: Mutex::new((given_limit == 0).then(Instant::now)),
+            // The limit may have changed while the member was loading its data.
+            is_new: (given_limit == 0).into(),
+            is_short: false.into(),
+        }
+    }
+
+    /// Returns the sizes for the current limit.
+    pub fn plan(&self) -> MemoryPlan {
+        MemoryPlan { limit: self.limit.load(Ordering::SeqCst) }
+    }
+
+    /// Returns the current plan once after each change of the limit.
+    pub fn take_new_plan(&self) -> Option<MemoryPlan> {
+        self.is_new.swap(false, Ordering::SeqCst).then(|| self.plan())
+    }
+
+    /// Adopts the cgroup's limit, if a reading is due. Kubernetes resizes running containers.
+    fn follow_limit(&self) {
+        let now = Instant::now();
+        match &mut *self.next_reading.lock() {
+            Some(due) if *due <= now => *due = now + LIMIT_INTERVAL,
+            _ => return,
+        }
+
+        let Some(plan) = platform::memory_limit().map(MemoryPlan::new) else { return };
+        if self.limit.swap(plan.limit, Ordering::SeqCst) != plan.limit {
+            self.is_new.store(true, Ordering::SeqCst);
+            report_limit(plan);
+        }
     }
 
     /// Returns whether the process was near its target size at the last measurement.
@@ -44,8 +85,15 @@ impl Memory {
     /// Tells the accountant the size of the process, which also covers what no reservation counts,
     /// such as stacks and fragmentation. Returns the time until the next call is due.
     pub fn measure(&self, index_bytes: usize, clear_caches: impl FnOnce()) -> Duration {
-        let resident = platform::resident_bytes().unwrap_or(0) as usize;
-        let target = self.plan.target();
+        self.follow_limit();
+        let plan = self.plan();
+        let target = plan.target();
+
+        // An error may take a quarter of the reserve.
+        let tolerance = (plan.limit - target) as u64 / 4;
+        let cpu_before = platform::thread_cpu_time();
+        let resident = platform::resident_bytes(tolerance).unwrap_or(0) as usize;
+        let min_pause = (platform::thread_cpu_time() - cpu_before) * MEASURE_PAUSE_FACTOR;
 
         let clients_need_more = grpc::memory::measure(target, resident, IDLE_BYTES + index_bytes);
         if clients_need_more {
@@ -57,16 +105,21 @@ impl Memory {
         self.is_short.store(headroom == 0, Ordering::Relaxed);
 
         let (min_ms, max_ms) = MEASURE_INTERVAL_MS;
-        Duration::from_millis((headroom / GROWTH_PER_MS).clamp(min_ms, max_ms) as u64)
+        let pause_ms = (headroom / GROWTH_PER_MS).max(min_pause.as_millis() as usize);
+        Duration::from_millis(pause_ms.clamp(min_ms, max_ms) as u64)
     }
+}
+
+fn report_limit(plan: MemoryPlan) {
+    metrics::MEMORY_LIMIT.set(plan.limit as i64);
+    metrics::INDEX_MEMORY_LIMIT.set(plan.index() as i64);
+    tracing::info!(limit_bytes = plan.limit, index_bytes = plan.index(), "set memory limit");
 }
 
 /// Reports the memory limit, and warns about settings that do not fit it.
 pub fn log_limit(config: &Config) {
     let plan = config.memory_plan();
-    metrics::MEMORY_LIMIT.set(plan.limit as i64);
-    metrics::INDEX_MEMORY_LIMIT.set(plan.index() as i64);
-    tracing::info!(limit_bytes = plan.limit, index_bytes = plan.index(), "set memory limit");
+    report_limit(plan);
 
     if let Some(available) = platform::memory_limit()
         && available < plan.limit as u64

@@ -108,7 +108,7 @@ impl Pool {
     /// Runs the task whose turn it is.
     fn run_next(self: &Arc<Self>) {
         let shared = &self.shared;
-        super::memory::use_background_arena(shared.memory.plan);
+        super::memory::use_background_arena(shared.memory.plan());
 
         let Some((task, network)) = self.tasks.lock().pop() else { return };
         let delay = |read| {
@@ -175,7 +175,7 @@ impl Readers {
 
         Readers {
             lists: pool("range-reader", parallelism.readers, QUEUE_MAX),
-            keys: pool("reader", shared.memory.plan.cpus().min(PREFETCH_THREADS), QUEUE_MAX),
+            keys: pool("reader", shared.memory.plan().cpus().min(PREFETCH_THREADS), QUEUE_MAX),
             prefetches: pool("prefetch", PREFETCH_THREADS, QUEUE_MAX),
             prefetch_bytes: Arc::new(Semaphore::new(PREFETCH_QUEUE_BYTES)),
             history: pool("watch-sync", parallelism.watch_hubs, QUEUE_MAX),

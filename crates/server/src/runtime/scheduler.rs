@@ -71,8 +71,7 @@ impl Scheduler {
         }
         BYTES.set(0);
 
-        let clock = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-        let cpu_time = Duration::try_from(clock).unwrap_or_default();
+        let cpu_time = platform::thread_cpu_time();
         if cpu_time < SLICE_START.get() + SLICE {
             return;
         }

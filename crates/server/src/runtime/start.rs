@@ -333,7 +333,7 @@ fn shared_state(
         status: Status::new(member, timeout),
         pending_io: PendingIo::default(),
         snapshot_save_steps: Default::default(),
-        memory: super::memory::Memory::new(config.memory_plan()),
+        memory: super::memory::Memory::new(config.memory_limit),
         lifecycle: lifecycle.clone(),
         idle_core: IdleCore::default(),
         scheduler: Scheduler::new(config.background_cpu_percent, cpus),
@@ -737,12 +737,8 @@ fn store_options(config: &Config, layout: &Layout) -> store::Options {
     let memory = config.memory_plan();
 
     store::Options {
-        // A miss usually hits the kernel's page cache, and costs a few microseconds.
-        cache_bytes: (memory.unwritten() / 2).min(96 << 20),
-        memory_limits: store::MemoryLimits {
-            response: memory.target() / 2,
-            state: memory.target(),
-        },
+        cache_bytes: memory.page_cache(),
+        memory_limits: memory.request_limits(),
         // Use the OS page size, as bbolt does, so that pages align with file system blocks.
         page_size: u32::try_from(rustix::param::page_size()).ok(),
         quota_bytes: config.quota_bytes(),
@@ -763,7 +759,6 @@ fn store_options(config: &Config, layout: &Layout) -> store::Options {
 
 /// Returns the settings of the member, with a new random seed.
 fn member_config(config: &Config) -> Result<member::Config, Fatal> {
-    let memory = config.memory_plan();
     let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
 
     // As in Go etcd, 0 selects the default for `--snapshot-count` and `--snapshot-catchup-entries`.
@@ -773,7 +768,7 @@ fn member_config(config: &Config) -> Result<member::Config, Fatal> {
     let catchup_entries =
         or_default(config.snapshot_catchup_entries, defaults.snapshot_catchup_entries);
 
-    Ok(member::Config {
+    let mut member = member::Config {
         name: config.name.clone(),
         client_urls: config.advertise_client_urls.iter().map(ToString::to_string).collect(),
         tick_ms: config.heartbeat_interval,
@@ -799,10 +794,12 @@ fn member_config(config: &Config) -> Result<member::Config, Fatal> {
             .enabled(Gate::LeaseCheckpoint)
             .then_some(store::lessor::CHECKPOINT_MS),
         tuning: tuning(config),
-        flush_bytes: memory.flush(),
         flush_interval_ms: flush_interval_ms(config),
-        max_unwritten_bytes: memory.unwritten(),
-    })
+        flush_bytes: 0,
+        max_unwritten_bytes: 0,
+    };
+    member.fit_memory(config.memory_plan());
+    Ok(member)
 }
 
 fn tuning(config: &Config) -> Tuning {
@@ -819,10 +816,6 @@ fn tuning(config: &Config) -> Tuning {
         compares_digests: config.autopilot || !has_go_checks,
         is_peer_port_restricted: security::peer_port_exposure(config).is_none(),
         pipelines_alone: Parallelism::within(memory).pipelines_alone,
-        max_index_bytes: memory.index(),
-        max_log_bytes: memory.unwritten() / 2,
-        snapshot_bytes: (2 * memory.unwritten()).min(256 << 20) as u64,
-        stall_bytes: (memory.unwritten() / 4).min(32 << 20),
         joins_by_itself: join::is_automatic(config),
         scrub_interval_ms: Some(millis(config.scrub_interval)).filter(|ms| *ms > 0),
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },

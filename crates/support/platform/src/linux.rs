@@ -1,6 +1,6 @@
 //! The implementations for Linux.
 
-#![expect(unsafe_code, reason = "rustix does not wrap file leases and OFD locks")]
+#![expect(unsafe_code, reason = "rustix does not wrap file leases, OFD locks and sysconf")]
 
 use crate::{flock, portable};
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, SeekFrom};
@@ -11,6 +11,9 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::SocketAddr;
+
+/// The type that `statfs` reports for ZFS (`ZFS_SUPER_MAGIC` in OpenZFS).
+const ZFS_MAGIC: rustix::fs::FsWord = 0x2fc1_2fc1;
 
 /// Fills `buf` from the page cache. Returns `false` if that would have to wait for the disk.
 pub fn read_if_cached(file: &File, buf: &mut [u8], offset: u64) -> io::Result<bool> {
@@ -31,8 +34,11 @@ pub fn read_if_cached(file: &File, buf: &mut [u8], offset: u64) -> io::Result<bo
 /// Reserves disk space for the first `len` bytes of `file`, extending it if it is shorter.
 pub fn allocate(file: &File, len: u64) -> io::Result<()> {
     // Start at the first hole, because xfs requires free space even for ranges that are already
-    // allocated. The seek fails on an empty file, which has no hole.
-    let from = rustix::fs::seek(file, SeekFrom::Hole(0)).unwrap_or(0);
+    // allocated. The seek fails on an empty file, which has no hole. ZFS would sync its whole pool
+    // to answer for a dirty file, and reserves nothing anyway: it only checks for free space.
+    let is_zfs = rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type == ZFS_MAGIC);
+    let end = if is_zfs { SeekFrom::End(0) } else { SeekFrom::Hole(0) };
+    let from = rustix::fs::seek(file, end).unwrap_or(0);
     if from >= len {
         return Ok(());
     }
@@ -81,6 +87,21 @@ pub fn lock_memory() -> io::Result<()> {
 /// Returns the number of CPUs in this thread's affinity mask, regardless of a cgroup's quota.
 pub fn affinity_cpus() -> usize {
     rustix::thread::sched_getaffinity(None).map_or(1, |set| set.count() as usize)
+}
+
+/// Returns the number of the machine's CPUs, including those that this process may not use.
+pub fn online_cpus() -> u64 {
+    // SAFETY: `sysconf` takes no pointer, and has no precondition.
+    u64::try_from(unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) }).unwrap_or(1)
+}
+
+/// Keeps the kernel from backing this process and its children with transparent huge pages.
+///
+/// If they are set to `always`, touching one byte of a stack or an arena makes 2 MiB resident, and
+/// `khugepaged` fills the pages that the allocator has returned.
+pub fn disable_huge_pages() {
+    // A sandbox that refuses the call is no reason not to start.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Makes a TCP socket, and those that it accepts, refuse writes while it has `bytes` of unsent

@@ -1,22 +1,67 @@
 //! The memory that the process may use, and that it uses. Both are unknown without Linux's `/proc`.
 
+use std::cell::Cell;
 use std::path::Path;
+use std::sync::LazyLock;
 
 /// Returns the lowest of the machine's memory and the limits of this process's cgroup and its
-/// ancestors, in bytes.
+/// ancestors, in bytes. Returns `None` while the process lacks the resources to read them all.
 pub fn memory_limit() -> Option<u64> {
-    limit_from(&|path| std::fs::read_to_string(path).ok())
+    let is_incomplete = Cell::new(false);
+    let limit = limit_from(&|path| {
+        let error = match std::fs::read_to_string(path) {
+            Ok(text) => return Some(text),
+            Err(error) => error.raw_os_error(),
+        };
+        if matches!(error, Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)) {
+            is_incomplete.set(true);
+        }
+        None
+    });
+
+    if is_incomplete.get() { None } else { limit }
 }
 
 /// Returns the resident set size of this process in bytes, without the pages of mapped files, which
-/// the kernel can drop.
-pub fn resident_bytes() -> Option<u64> {
+/// the kernel can drop. The result is wrong by at most `tolerance` bytes.
+///
+/// If the kernel's counter is not that exact, the kernel walks the page tables instead, which takes
+/// milliseconds for each GiB.
+pub fn resident_bytes(tolerance: u64) -> Option<u64> {
+    static CPUS: LazyLock<u64> = LazyLock::new(crate::online_cpus);
+
+    let page_size = rustix::param::page_size() as u64;
+    if counter_error_pages(*CPUS) * page_size > tolerance
+        && let Some(bytes) = walked_bytes()
+    {
+        return Some(bytes);
+    }
+
     let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
     let mut fields = statm.split(' ').skip(1);
     let resident: u64 = fields.next()?.parse().ok()?;
     let file_backed: u64 = fields.next()?.parse().ok()?;
 
-    Some(resident.saturating_sub(file_backed) * rustix::param::page_size() as u64)
+    Some(resident.saturating_sub(file_backed) * page_size)
+}
+
+/// Returns by how many pages `statm` can be wrong. Linux 6.2 to 6.15 leave out each CPU's pending
+/// batch (`compute_batch_value` in `lib/percpu_counter.c`). The kernel's version is no evidence,
+/// because distributions backport both that change and its fix.
+fn counter_error_pages(cpus: u64) -> u64 {
+    cpus * (2 * cpus).max(32)
+}
+
+/// Returns the exact size of the anonymous pages in bytes. Linux before 4.14 lacks the file.
+fn walked_bytes() -> Option<u64> {
+    let rollup = std::fs::read_to_string("/proc/self/smaps_rollup").ok()?;
+    Some(field(&rollup, "Anonymous:")? << 10)
+}
+
+/// Returns the number after the word `name` in a file that has one name on each line.
+fn field(text: &str, name: &str) -> Option<u64> {
+    let mut words = text.split_whitespace().skip_while(|word| *word != name);
+    words.nth(1)?.parse().ok()
 }
 
 /// Makes Linux kill this process first when memory runs out. It is for tools that run beside a
@@ -27,9 +72,7 @@ pub fn volunteer_for_oom_kill() {
 
 fn limit_from(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let total_kib = total.and_then(|text| text.trim_end_matches("kB").trim().parse::<u64>().ok());
-    let mut limits = Vec::from_iter(total_kib.map(|kib| kib << 10));
+    let mut limits = Vec::from_iter(field(&meminfo, "MemTotal:").map(|kib| kib << 10));
 
     // Each line is `ID:controllers:path`. Version 2 has one hierarchy, and names no controllers.
     for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
@@ -47,6 +90,15 @@ fn limit_from(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
             let dir = Path::new(mount).join(group);
             let values = files.iter().filter_map(|file| read(&dir.join(file)));
             limits.extend(values.filter_map(|text| text.trim().parse::<u64>().ok()));
+        }
+
+        // Version 1 also reports the limits of ancestors that a container cannot see, such as
+        // that of an ECS task.
+        if !controllers.is_empty() {
+            let mut groups = Path::new(path.trim_start_matches('/')).ancestors();
+            let stat =
+                groups.find_map(|group| read(&Path::new(mount).join(group).join("memory.stat")));
+            limits.extend(stat.and_then(|stat| field(&stat, "hierarchical_memory_limit")));
         }
     }
 
@@ -81,5 +133,25 @@ mod tests {
     fn version_1_container_finds_its_limit_at_the_mount_point() {
         let files = [("/sys/fs/cgroup/memory/memory.limit_in_bytes", "7000\n")];
         assert_eq!(limit_with("5:cpu:/x\n4:memory:/docker/1f\n0::/\n", &files), Some(7000));
+    }
+
+    #[test]
+    fn version_1_limit_of_a_hidden_ancestor_applies() {
+        let files = [
+            ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("/sys/fs/cgroup/memory/memory.stat", "rss 1\nhierarchical_memory_limit 6000\n"),
+        ];
+        assert_eq!(limit_with("4:memory:/ecs/task/1f\n", &files), Some(6000));
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn exact_measurement_sees_touched_pages() {
+        assert_eq!(counter_error_pages(256) * 4096, 512 << 20);
+
+        let before = resident_bytes(0).unwrap();
+        let _touched = std::hint::black_box(vec![1_u8; 64 << 20]);
+        let growth = resident_bytes(0).unwrap() - before;
+        assert!((60 << 20..80 << 20).contains(&growth), "{growth}");
     }
 }

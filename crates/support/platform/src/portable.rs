@@ -48,6 +48,14 @@ pub fn affinity_cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
+/// Returns the number of CPUs that this process may use.
+pub fn online_cpus() -> u64 {
+    affinity_cpus() as u64
+}
+
+/// Does nothing, because only Linux has transparent huge pages that a process can turn off.
+pub fn disable_huge_pages() {}
+
 /// Does nothing, because only Linux counts socket buffers against a process's memory limit.
 pub fn limit_unsent(_socket: &impl std::os::fd::AsFd, _bytes: u32) {}
 

@@ -203,18 +203,25 @@ impl Cgroup {
         std::fs::create_dir(&path).ok()?;
 
         let group = Cgroup(path.into());
-        std::fs::write(group.0.join("memory.limit_in_bytes"), format!("{limit_mib}M")).ok()?;
+        group.set_limit(limit_mib).ok()?;
         Some(group)
+    }
+
+    fn set_limit(&self, mib: usize) -> std::io::Result<()> {
+        std::fs::write(self.0.join("memory.limit_in_bytes"), format!("{mib}M"))
+    }
+
+    fn launch(&self, binary: &Path, dir: &TempDir) -> Launch {
+        let enter = format!("echo $$ >{}/cgroup.procs && exec \"$@\"", self.0.display());
+        let mut launch = Launch::new(binary, &dir.join("data"));
+        launch.wrapper = ["sh", "-c", &enter, "sh"].map(Into::into).into();
+        launch
     }
 
     /// Runs `workload` on a new server in this group.
     async fn run(&self, binary: &Path, workload: &Workload) -> Outcome {
         let dir = TempDir::new("container");
-        let enter = format!("echo $$ >{}/cgroup.procs && exec \"$@\"", self.0.display());
-        let mut launch = Launch::new(binary, &dir.join("data"));
-        launch.wrapper = ["sh", "-c", &enter, "sh"].map(Into::into).into();
-
-        let server = launch.start();
+        let server = self.launch(binary, &dir).start();
         tokio::time::timeout(2 * TIMEOUT, workload.run(&server)).await?
     }
 }
@@ -282,4 +289,41 @@ async fn large_requests_and_many_connections_fit_in_small_containers() {
         let outcome = group.run(&oxetcd_binary(), &workload).await;
         assert!(outcome.is_ok(), "{workload:?}: {outcome:?}");
     }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn member_turns_transparent_huge_pages_off() {
+    let dir = TempDir::new("huge-pages");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+
+    let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
+    assert!(!status.contains("THP_enabled:\t1"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_follows_a_resized_container_unless_it_has_its_own_limit() {
+    let Some(group) = Cgroup::create("resized", 128) else {
+        return oxetcd_e2e::skipped!("needs root and version 1 of cgroups");
+    };
+    let (dir, fixed_dir) = (TempDir::new("resized"), TempDir::new("not-resized"));
+    let server = group.launch(&oxetcd_binary(), &dir).start();
+    let fixed =
+        group.launch(&oxetcd_binary(), &fixed_dir).with_flags(&["--memory-limit=128MiB"]).start();
+
+    // The response to this Txn has 60 MB, which is too much for 128 MiB.
+    let client = Wire::lazy(&server.client_url(), TIMEOUT);
+    let put = request::put("k", &"v".repeat(1_000_000));
+    let _: pb::PutResponse = client.unary(request::PUT, &put).await.unwrap();
+    let txn = request::txn(vec![], vec![request::get("k").op(); 60], vec![]);
+    let is_served = async || client.unary::<_, pb::TxnResponse>(request::TXN, &txn).await.is_ok();
+    assert!(!is_served().await);
+
+    for (mib, fits) in [(1024, true), (160, false)] {
+        group.set_limit(mib).unwrap();
+        assert!(server.wait_for_log(&format!("{}", mib << 20), TIMEOUT), "{}", server.log());
+        let followed = async { while is_served().await != fits {} };
+        tokio::time::timeout(TIMEOUT, followed).await.unwrap();
+    }
+    assert_eq!(fixed.log().matches("set memory limit").count(), 1);
 }

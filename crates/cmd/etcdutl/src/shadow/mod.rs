@@ -34,7 +34,6 @@ use disk::RealDisk;
 use observer::{Observation, Observer, Published, UnsafeKeys};
 use report::{Difference, Report};
 use run::Run;
-use rustix::time::{ClockId, clock_gettime};
 use scratch::LoadError;
 use settings::Settings;
 use signal_hook::consts::SIGHUP;
@@ -421,7 +420,7 @@ impl Shadow<'_> {
     fn advance(&mut self, run: &mut Run, follower: &mut Follower) -> Result<bool, Interruption> {
         let observations = self.take_observations();
 
-        let cpu_before = thread_cpu_time();
+        let cpu_before = platform::thread_cpu_time();
         let polled = follower.poll(BATCH_BYTES);
         let entries = polled.as_deref().unwrap_or_default();
         if !entries.is_empty() {
@@ -431,7 +430,7 @@ impl Shadow<'_> {
             scratch::maintain(&mut run.store, file_len, self.settings)
                 .map_err(Interruption::Error)?;
             run.publish();
-            self.report.apply_cpu += thread_cpu_time() - cpu_before;
+            self.report.apply_cpu += platform::thread_cpu_time() - cpu_before;
         }
         let sizes = entries.iter().map(|entry| entry.data.len() + wal::RECORD_OVERHEAD_BYTES);
         let is_full = sizes.sum::<usize>() >= BATCH_BYTES;
@@ -538,8 +537,4 @@ impl Shadow<'_> {
         self.link.latest.send_replace(run.map(|run| run.latest().clone()));
         self.link.metrics.send_replace(report.metrics());
     }
-}
-
-fn thread_cpu_time() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

@@ -16,7 +16,7 @@ use cli::{Call, Exit, Parsed};
 use client::dns::Resolver;
 use client::{Client, Config, Leasing, Namespace, Ordered};
 use grpc::{Connection, ConnectionLimit, Limits, Listener, Protocols, Relay, Security, TlsPolicy};
-use server::config::{MemoryPlan, Url};
+use server::config::{Url, parse_memory_limit};
 use server::listen::listen;
 use server::logging::{self, Level, LogRecord};
 use server::runtime::{Memory, Parallelism, net};
@@ -44,6 +44,7 @@ const LEASING_TTL: i64 = 60;
 /// Runs `etcd grpc-proxy start`.
 pub fn start(call: &mut Call) -> Result<(), Exit> {
     let args = &call.parsed;
+    args.refuse_args_after(0)?;
     flags::check(args)?;
 
     let level = if args.is_true("debug") { Level::Debug } else { Level::Info };
@@ -67,15 +68,15 @@ fn fatal(text: &str, error: &str) -> Exit {
     Exit::code(1)
 }
 
-async fn monitor_memory(plan: MemoryPlan, kv: Arc<Kv>) {
-    let memory = Memory::new(plan);
+async fn monitor_memory(limit: u64, kv: Arc<Kv>) {
+    let memory = Memory::new(limit);
     loop {
         tokio::time::sleep(memory.measure(0, || kv.clear_cache())).await;
     }
 }
 
 async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
-    let memory_plan = args.text("memory-limit").parse().map_err(fail)?;
+    let memory_limit = parse_memory_limit(args.text("memory-limit")).map_err(fail)?;
     let listener_tls = listener_tls(args)?;
     let listen = args.text("listen-addr");
     let listener = listen_at(listen).await?;
@@ -88,7 +89,7 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
     let max_clients = max_connections - private_upstreams * upstreams::DESCRIPTORS_PER_PRIVATE;
     let services = services(args, &listener_tls, private_upstreams).await?;
     let threads = spawn_workers(&ClientHandler(services.clone()), limits(args))?;
-    tokio::spawn(monitor_memory(memory_plan, services.kv.clone()));
+    tokio::spawn(monitor_memory(memory_limit, services.kv.clone()));
 
     let (_running, stop) = watch::channel(false);
     let clients = grpc::accept(

@@ -100,6 +100,7 @@ impl<T> Member<T> {
         self.update_leadership();
 
         self.complete_job()?;
+        self.resize_store();
         self.monitor_storage_version();
         self.release_reads();
 

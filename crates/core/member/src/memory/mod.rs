@@ -5,5 +5,7 @@
 
 mod accountant;
 pub mod cost;
+mod plan;
 
 pub use accountant::{Accountant, Claim, Connection, Decision, Purpose, REVIEW_MS, Ticket};
+pub use plan::MemoryPlan;

@@ -91,6 +91,12 @@ impl<C> Backpressure<C> {
         }
     }
 
+    /// Takes new bounds from the arguments of [`Backpressure::new`].
+    pub fn resize(&mut self, tuning: &Tuning, max_unflushed_bytes: usize) {
+        self.stall_bytes = tuning.stall_bytes;
+        self.max_unflushed_bytes = max_unflushed_bytes;
+    }
+
     /// Recomputes how many bytes of writes may proceed. `frozen` is the size of the changes that
     /// the running backend flush is writing, and `new` is the size of the changes since it began.
     pub fn update_flush_backlog(&mut self, new: usize, frozen: usize) {

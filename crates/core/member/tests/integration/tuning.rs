@@ -87,6 +87,30 @@ fn nospace_alarm_is_active_before_error_is_returned() {
     panic!("the quota was never exceeded");
 }
 
+#[test]
+fn bounds_follow_the_memory_limit_in_both_directions() {
+    let mut driver = leader(boot(disk(), Tuning::default()));
+    driver.runs_flush_jobs = true;
+    for n in 0..2000 {
+        let put = pb::PutRequest { key: format!("{n:01000}").into(), ..Default::default() };
+        driver.submit("put", Request::Put(put));
+        assert!(matches!(driver.take_response("put"), Some(Ok(_))));
+    }
+
+    // The key index has 2.5 MB, and may take 3/8 of the limit.
+    for (limit, fits) in [(4 << 20, false), (1 << 30, true)] {
+        driver.handle(member::Input::MemoryLimit(member::memory::MemoryPlan { limit }));
+        for _ in 0..200 {
+            driver.advance(TICK_MS);
+        }
+
+        driver.submit("put", put(1));
+        driver.advance(TICK_MS);
+        let error = driver.take_response("put").unwrap().err();
+        assert_eq!(error, (!fits).then_some(api::Error::NoSpace), "{limit}");
+    }
+}
+
 /// Returns a member with one lease and an apply backlog large enough that puts are rejected.
 fn overloaded(tuning: Tuning) -> Driver {
     // Disable backpressure, because it would delay the puts before the backlog reaches the limit.
