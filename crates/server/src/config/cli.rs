@@ -5,9 +5,11 @@
 //! configuration file is given, it replaces flags and environment variables. Otherwise each setting
 //! comes from its flag or its environment variable. Setting them differently is an error.
 
+use super::backup_names::{self, BackupUrls};
+use super::keys::{self, KeyMatch};
 use super::removed::{REMOVED, Removed, Sources, not_applied};
 use super::table::{Config, FLAGS, Flag, IGNORED};
-use super::{RAFT_TIMEOUT_MIN, defaults, keys, yaml};
+use super::{RAFT_TIMEOUT_MIN, defaults, file};
 use crate::logging::{Level, LogRecord};
 use gocompat::flag::{ParseError, Scanner};
 use gocompat::quote;
@@ -146,7 +148,11 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
         if flag.is_extension() && flag.is_set(&loaded.config) {
             let setting = if uses_file { format!("the file key {}", flag.key) } else { variable };
             loaded.only_in_oxetcd.push((setting, IGNORED_BY_GO));
-        } else if !uses_file && !value.is_empty() && flag.has_own_unit(value) {
+        } else if !uses_file
+            && !flag.is_extension()
+            && !value.is_empty()
+            && flag.has_own_unit(value)
+        {
             loaded.only_in_oxetcd.push((format!("the unit in {variable}={value}"), CONVERT_FOR_GO));
         }
     }
@@ -255,6 +261,11 @@ pub fn flag_to_env(flag: &str) -> String {
     format!("ETCD_{}", flag.to_ascii_uppercase().replace('-', "_"))
 }
 
+/// Returns whether the environment variable `name` configures the member.
+pub fn is_setting_variable(name: &str) -> bool {
+    name == "ETCD_CONFIG_FILE" || FLAGS.iter().any(|flag| flag_to_env(flag.name) == name)
+}
+
 fn from_flags_and_env(
     config: &mut Config,
     given: &BTreeSet<&'static str>,
@@ -262,10 +273,15 @@ fn from_flags_and_env(
     variables: &BTreeMap<&str, &str>,
     logs: &mut Vec<LogRecord>,
 ) -> Result<(), LoadError> {
+    let urls = BackupUrls::new(|name| {
+        let has_variable = variables.get(&*flag_to_env(name)).is_some_and(|url| !url.is_empty());
+        has_variable || Flag::lookup(name).is_some_and(|flag| flag.is_set(config))
+    });
+
     // A conflict between a flag and its variable takes precedence over an invalid variable.
     let mut used: BTreeSet<&'static str> = given.clone();
-    let env_result = from_env(config, given, variables, logs, &mut used);
-    check_env(config, given, variables, &used, logs)?;
+    let env_result = from_env(config, given, variables, urls, logs, &mut used);
+    check_env(config, given, variables, urls, &used, logs)?;
     env_result?;
 
     apply_removed_settings(config, given, &used, removed, variables, logs)?;
@@ -377,6 +393,7 @@ fn from_env(
     config: &mut Config,
     given: &BTreeSet<&'static str>,
     variables: &BTreeMap<&str, &str>,
+    urls: BackupUrls,
     logs: &mut Vec<LogRecord>,
     used: &mut BTreeSet<&'static str>,
 ) -> Result<(), LoadError> {
@@ -392,6 +409,11 @@ fn from_env(
         }
 
         used.insert(flag.name);
+        if let Some(warning) = urls.unused_warning(flag, &variable) {
+            logs.push(warning);
+            continue;
+        }
+
         match flag.set(config, value) {
             // Like Go etcd, report only the last of several invalid environment variables.
             Err(reason) => {
@@ -432,6 +454,7 @@ fn check_env(
     config: &Config,
     given: &BTreeSet<&'static str>,
     variables: &BTreeMap<&str, &str>,
+    urls: BackupUrls,
     used: &BTreeSet<&'static str>,
     logs: &mut Vec<LogRecord>,
 ) -> Result<(), LoadError> {
@@ -446,6 +469,13 @@ fn check_env(
         }
         if !name.starts_with("ETCD_") || known.contains(*name) {
             continue;
+        }
+
+        if let KeyMatch::Setting(flag) | KeyMatch::Typo(flag) = keys::match_key(name)
+            && urls.uses(flag)
+            && !value.is_empty()
+        {
+            return Err(backup_names::near_miss(name, &flag_to_env(flag.name)));
         }
 
         if *name == "ETCD_VERSION" {
@@ -499,13 +529,13 @@ fn from_file(config: &mut Config, path: &str, logs: &mut Vec<LogRecord>) -> Resu
         ..Config::default()
     };
 
-    let contents = std::fs::read_to_string(path).map_err(|e| {
+    let contents = std::fs::read(path).map_err(|e| {
         // Go's error text names the operation that failed. If the path is a directory, `open`
         // succeeds and `read` fails.
         let operation = if e.kind() == std::io::ErrorKind::IsADirectory { "read" } else { "open" };
         LoadError::Verify(format!("{operation} {path}: {}", gocompat::format_os_error(&e)))
     })?;
-    let given = yaml::read_with_sources(&contents, config, logs)?;
+    let given = file::read_with_sources(&contents, config, logs)?;
     warn_deprecated(config, |flag| given.contains(flag), logs);
 
     let uses_discovery = !config.discovery_srv.is_empty() || !config.discovery_endpoints.is_empty();

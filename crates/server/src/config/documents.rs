@@ -64,6 +64,11 @@ fn write_introduction(out: &mut String) {
     );
     put!(
         out,
+        "* Without a backup URL, `ETCD_BACKUP_*` variables and `backup-*` keys are ignored with a \
+         warning, because backup scripts use such names."
+    );
+    put!(
+        out,
         "* Otherwise, set either a flag or its variable. Different values are an error. An empty \
          variable is treated as unset."
     );
@@ -161,9 +166,13 @@ Fix these keys before going back to Go etcd.
                             at the top level), other
   punctuation (`data_dir`, `dataDir`), a top-level key inside a TLS section, or up to two typing \
                             errors.
-* Such a key is never applied to `force-new-cluster`, `unsafe-no-fsync` or `v2-deprecation`. It is \
-                            not applied to `name`,
-  `data-dir` or `wal-dir` if the directory that Go etcd would use already has a WAL.
+* Such a key is never applied to a setting that only oxetcd has, or to `force-new-cluster`, \
+                            `unsafe-no-fsync` or
+  `v2-deprecation`. It is not applied to `name`, `data-dir` or `wal-dir` if the directory that Go \
+                            etcd would use already has a WAL.
+* It prevents the start if it resembles a `restore-*` setting, `backup-recipients` or \
+                            `backup-auth-key-file`. With a backup or
+  restore URL, so does any key or variable that resembles a `backup-*` or `restore-*` setting.
 * If it contradicts the right key, it is ignored. A TLS or auth setting prevents the start \
                             instead, unless it has a typing
   error or holds the default value.

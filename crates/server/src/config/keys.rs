@@ -161,6 +161,10 @@ fn variants(flag: &Flag) -> Vec<String> {
             .collect();
     }
 
+    if flag.name == "backup-auth-key-file" {
+        return ["backup-auth-key", "restore-auth-key-file"].map(String::from).into();
+    }
+
     // Of the other settings, only the TLS ones have variants. Collect the names used for this one.
     let Some(side) = tls_side(flag) else { return Vec::new() };
     let leaves = match leaf {

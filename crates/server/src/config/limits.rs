@@ -10,6 +10,7 @@
 //!
 //! Anything that could make a limit ineffective by accident is an error, such as an unknown field.
 
+use super::yaml::{self, Rules};
 use member::limits::{NameKind, Resource, Rule, Selector, WILDCARD};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
@@ -107,26 +108,25 @@ impl fmt::Display for Problem {
 ///
 /// # Errors
 /// The file is missing, unreadable, too large or not a regular file.
-pub fn read(path: &Path) -> Result<String, Error> {
+pub fn read(path: &Path) -> Result<Vec<u8>, Error> {
     let unreadable = |e| Error::Unreadable(gocompat::format_os_error(&e));
 
     let metadata = std::fs::metadata(path).map_err(unreadable)?;
     if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
         return Err(Error::NotASmallFile);
     }
-    std::fs::read_to_string(path).map_err(unreadable)
+    std::fs::read(path).map_err(unreadable)
 }
 
 /// Parses the contents of the limits file.
 ///
 /// # Errors
 /// Returns the first problem. An empty file is one, because it is usually a failed write.
-pub fn parse(text: &str) -> Result<Vec<Rule>, Error> {
-    let options = serde_saphyr::options! { with_snippet: false };
-    let document: Option<Value> = serde_saphyr::from_str_with_options(text, options)
-        .map_err(|e| Error::Syntax(e.to_string()))?;
+pub fn parse(contents: impl AsRef<[u8]>) -> Result<Vec<Rule>, Error> {
+    let document = yaml::parse(contents.as_ref(), Rules::Strict).map_err(Error::Syntax)?;
 
-    let fields = document.as_ref().and_then(Value::as_object).filter(|fields| fields.len() == 1);
+    let fields =
+        document.value.as_object().filter(|fields| fields.len() == 1 && !document.has_more);
     let items = fields.and_then(|fields| fields.get("limits")?.as_array()).ok_or(Error::NoList)?;
     if items.len() > RULES_MAX {
         return Err(Error::TooManyLimits);
@@ -266,7 +266,14 @@ mod tests {
     #[test]
     fn only_an_explicit_list_removes_all_limits() {
         assert_eq!(parse("limits: []"), Ok(Vec::new()));
-        for text in ["", "# nothing\n", "limits:", "limit: []", "limits: []\nmode: enforce"] {
+        for text in [
+            "",
+            "# nothing\n",
+            "limits:",
+            "limit: []",
+            "limits: []\nmode: enforce",
+            "limits: []\n---\nlimits: [{name: a, prefix: /a, keys: 1}]",
+        ] {
             assert_eq!(parse(text), Err(Error::NoList), "{text:?}");
         }
     }

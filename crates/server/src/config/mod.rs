@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! cli (flags, variables) ─┐
-//! yaml (file) ────────────┴─► table::Config ─ defaults ─► validate ─► the runtime
+//! file (YAML or JSON) ────┴─► table::Config ─ defaults ─► validate ─► the runtime
 //! ```
 //!
 //! No setting is dropped silently. `removed` maps the flags of older releases to their
@@ -12,9 +12,11 @@
 mod audit;
 #[cfg(feature = "backup")]
 mod backup;
+mod backup_names;
 mod cli;
 mod defaults;
 pub mod documents;
+mod file;
 pub mod gates;
 mod help;
 mod initial_cluster;
@@ -27,11 +29,11 @@ mod tls;
 pub mod url;
 mod validate;
 mod yaml;
-mod yaml_lines;
 
 pub use self::tls::tls_version;
-pub use cli::{Invocation, LoadError, LoadedConfig, flag_to_env, load};
+pub use cli::{Invocation, LoadError, LoadedConfig, flag_to_env, is_setting_variable, load};
 pub(crate) use defaults::default_host;
+pub use file::{kind as json_kind, read as read_file};
 pub use gocompat::urls_map::{
     UrlsMap, check_duplicate_urls, format_urls_map, parse_urls_map, verify_join_existing,
 };
@@ -39,11 +41,11 @@ pub use help::{USAGE, flags_help};
 pub use initial_cluster::{
     check_urls_equal, has_wal, initial_members, resolve_deadline, verify_bootstrap,
 };
-pub use memory::MemoryPlan;
+pub use member::memory::MemoryPlan;
+pub use memory::{memory_plan, parse_memory_limit};
 pub use table::Config;
 pub use url::{Scheme, Url, join_urls};
 pub use validate::{log_settings, validate};
-pub use yaml::{kind as json_kind, read as read_file};
 
 use gates::Gate;
 use std::path::PathBuf;

@@ -426,6 +426,10 @@ impl Flag {
                 let hint = "expected a size such as 536870912, 512MiB or 2GB";
                 *field(config) = parse_size::parse_size(text).map_err(|_| hint)?;
             }
+            // Zero turns several of oxetcd's own features off.
+            Slot::Duration(_) if self.is_extension() && parse_duration()? < 0 => {
+                return Err("the duration must not be negative".into());
+            }
             Slot::Duration(field) => *field(config) = gocompat::clamp(parse_duration()?),
             Slot::Nanoseconds(field) => *field(config) = parse_duration()?,
             Slot::List(field) => *field(config) = list(text),

@@ -496,6 +496,118 @@ fn yaml_parsing_matches_go() {
 }
 
 #[test]
+fn file_is_read_however_it_was_saved() {
+    let clean = "name: n1\nclient-transport-security:\n  client-cert-auth: true\nmax-wals: 8\n";
+    let read = |contents: &[u8]| {
+        let mut config = Config::default();
+        read_file(contents, &mut config).map(|()| config)
+    };
+    let utf16 = |to_bytes: fn(u16) -> [u8; 2]| {
+        format!("\u{feff}{clean}").encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>()
+    };
+
+    let expected = read(clean.as_bytes()).unwrap();
+    assert!(expected.client_cert_auth && expected.name == "n1" && expected.max_wals == 8);
+    assert_eq!(read(&utf16(u16::to_le_bytes)).unwrap(), expected);
+    assert_eq!(read(&utf16(u16::to_be_bytes)).unwrap(), expected);
+
+    for text in [
+        format!(" # managed\n---\n{clean}"),
+        format!("\u{feff}# managed\n---\n{clean}"),
+        format!("%YAML 1.1\n---\n{clean}...\n"),
+        clean.replace('\n', "\r\n"),
+        clean.replace('\n', "\r"),
+        clean.replace("n1", "'n1'# first"),
+        clean.replace("n1", "!local n1"),
+        clean.replace("true", "yes"),
+        clean.replace('8', "010"),
+        clean.replace('8', "8e0"),
+        format!("name: other\n{clean}"),
+        format!("{}<<: [{{name: n1}}, {{name: other}}]", clean.replace("name: n1\n", "")),
+    ] {
+        assert_eq!(read(text.as_bytes()).as_ref(), Ok(&expected), "{text:?}");
+    }
+
+    let error = read(b"# caf\xe9\nname: n1\n").unwrap_err().to_string();
+    assert!(error.contains("UTF-8"), "{error}");
+}
+
+#[test]
+fn yaml_1_1_scalars_cause_no_warning() {
+    let file = from_yaml("scalars", "pre-vote: Off\nquota-backend-bytes: 8_000_000\nname: 'no'\n");
+    let flags = loaded("--pre-vote=false --quota-backend-bytes=8000000 --name=no", &[]);
+    assert_eq!((&file.config, warnings(&file)), (&flags.config, vec![]));
+
+    let removed = from_yaml("scalars", "experimental-memory-mlock: yes");
+    assert!(removed.config.memory_mlock);
+}
+
+#[test]
+fn second_document_is_reported() {
+    assert_eq!(warnings(&from_yaml("documents", "name: a\n---\nname: b\n")).len(), 1);
+    assert_eq!(warnings(&from_yaml("documents", "---\nname: a\n---\n# end\n")).len(), 0);
+}
+
+#[test]
+fn own_settings_are_never_guessed() {
+    for text in ["replicas: 1", "replicas: true", "auto_pilot: true", "backup: {url: 'file:///a'}"]
+    {
+        let file = from_yaml("own-guess", text);
+        assert_eq!((&file.failure, &file.config), (&None, &Config::default()), "{text}");
+        assert_eq!(warnings(&file).len(), 1, "{text}");
+    }
+
+    for flag in table::FLAGS.iter().filter(|flag| flag.is_extension()) {
+        let text = format!("{}: {}", flag_to_env(flag.name), non_default_value(flag).1);
+        let mut config = Config::default();
+        let _ = read_file(&text, &mut config);
+        assert_eq!(config, Config::default(), "{text}");
+    }
+}
+
+#[test]
+fn backup_settings_without_a_url_are_ignored_with_a_warning() {
+    let variables = [("ETCD_BACKUP_RETENTION", "7"), ("ETCD_BACKUP_RECIPIENT", "ops")];
+    for ignored in [
+        loaded("", &variables[..1]),
+        loaded("", &variables[1..]),
+        from_yaml("no-url", "backup-retention: x"),
+    ] {
+        assert_eq!((&ignored.failure, &ignored.config), (&None, &Config::default()));
+        assert_eq!(warnings(&ignored).len(), 1);
+    }
+
+    assert!(loaded("--backup-url=file:///a", &variables[..1]).failure.is_some());
+    let restore = loaded("--restore-url=file:///a", &[("ETCD_BACKUP_AUTH_KEY_FILE", "key")]);
+    assert_eq!(restore.config.backup_auth_key_file, "key");
+}
+
+#[test]
+fn near_miss_that_could_expose_or_lose_a_backup_prevents_the_start() {
+    let url = ("ETCD_BACKUP_URL", "file:///a");
+    for refused in [
+        from_yaml("near", "backup-recipient: age1"),
+        from_yaml("near", "backup_auth_key_file: a"),
+        from_yaml("near", "restore_url: file:///a"),
+        from_yaml("near", "backup-url: file:///a\nbackup_retention: 0"),
+        loaded("", &[url, ("ETCD_BACKUP_RECIPIENT", "age1")]),
+        loaded("", &[url, ("ETCD_BACKUP_AUTH_KEY", "a")]),
+    ] {
+        assert!(refused.failure.unwrap().to_string().contains("is not a setting; rename it to"));
+    }
+
+    // Kubernetes sets these for a service named `etcd-backup`.
+    let links = [url, ("ETCD_BACKUP_PORT", "tcp://a:1"), ("ETCD_BACKUP_SERVICE_HOST", "a")];
+    assert_eq!(loaded("", &links).failure, None);
+}
+
+#[test]
+fn negative_duration_does_not_turn_an_own_feature_off() {
+    assert!(loaded("", &[("ETCD_SCRUB_INTERVAL", "-1h")]).failure.is_some());
+    assert!(from_yaml("negative", "scrub-interval: -1000000000").failure.is_some());
+}
+
+#[test]
 fn usage_lists_the_proxy_commands() {
     for command in ["gateway", "grpc-proxy"] {
         assert!(USAGE.contains(&format!("\n  etcd {command}\n")), "{command}");
@@ -543,6 +655,12 @@ fn flag_env_var_and_file_key_are_equivalent() {
         let mut expected = Config::default();
         flag.set(&mut expected, value).unwrap();
 
+        // These settings have no effect without a URL.
+        let needs_url = flag.name.starts_with("backup-") && flag.name != "backup-url";
+        let url = if needs_url { "file:///a" } else { "" };
+        expected.backup_url += url;
+        let url_variable = ("ETCD_BACKUP_URL", url);
+
         // Ignore derived values: the initial cluster depends on discovery and the member name, and
         // setting the client listen URLs clears the advertised ones.
         let field = |config: &Config| {
@@ -559,7 +677,7 @@ fn flag_env_var_and_file_key_are_equivalent() {
         }
 
         if !flag.name.is_empty() {
-            let by_flag = loaded(&format!("--{}={value}", flag.name), &[]);
+            let by_flag = loaded(&format!("--{}={value}", flag.name), &[url_variable]);
             assert_eq!(
                 (by_flag.failure, field(&by_flag.config)),
                 (None, field(&expected)),
@@ -568,7 +686,7 @@ fn flag_env_var_and_file_key_are_equivalent() {
             );
 
             let variable = flag_to_env(flag.name);
-            let by_variable = loaded("", &[(&variable, value)]);
+            let by_variable = loaded("", &[url_variable, (&variable, value)]);
             assert_eq!(
                 (by_variable.failure, field(&by_variable.config)),
                 (None, field(&expected)),
@@ -584,7 +702,7 @@ fn flag_env_var_and_file_key_are_equivalent() {
                     _ => format!("{{{key}: {inner}}}"),
                 });
 
-            std::fs::write(&path, &nested).unwrap();
+            std::fs::write(&path, format!("backup-url: '{url}'\n{nested}")).unwrap();
             let by_file = loaded(&format!("--config-file={}", path.display()), &[]);
             assert_eq!(
                 (by_file.failure, field(&by_file.config)),
@@ -795,11 +913,11 @@ fn removed_features_name_their_replacement() {
 }
 
 #[test]
-fn every_flag_name_is_accepted_as_a_top_level_key() {
+fn every_flag_name_of_go_etcd_is_accepted_as_a_top_level_key() {
     let is_never_guessed = |flag: &table::Flag| {
         flag.section == table::Section::Unsafe || flag.name == "v2-deprecation"
     };
-    for flag in table::FLAGS.iter().filter(|flag| !flag.name.is_empty()) {
+    for flag in table::FLAGS.iter().filter(|flag| !flag.name.is_empty() && !flag.is_extension()) {
         let (value, in_file) = non_default_value(flag);
         for key in [flag.name.to_owned(), flag_to_env(flag.name)] {
             let mut expected = Config::default();

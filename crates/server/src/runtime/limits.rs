@@ -55,7 +55,7 @@ impl TenantLimits {
         }
 
         let path = PathBuf::from(&config.limits_file);
-        let rules = file::read(&path).and_then(|text| file::parse(&text)).map_err(|e| {
+        let rules = file::read(&path).and_then(file::parse).map_err(|e| {
             Fatal::Config(format!("cannot use --limits-file {}: {e}", path.display()))
         })?;
 
@@ -213,8 +213,8 @@ impl TenantLimits {
         }
     }
 
-    fn reload(&self, contents: Result<String, Error>) {
-        let parsed = contents.and_then(|text| file::parse(&text));
+    fn reload(&self, contents: Result<Vec<u8>, Error>) {
+        let parsed = contents.and_then(file::parse);
         let error = parsed.as_ref().err().cloned();
         let had_error = self.file_error.lock().is_some();
 

@@ -124,8 +124,8 @@ fn the_dashboards_metrics_exist() {
 
 #[test]
 fn alerts_use_existing_metrics_and_have_runbooks() {
-    let rules: Value = serde_saphyr::from_str(&read_source("contrib/prometheus/alerts.yml"))
-        .expect("invalid YAML");
+    let rules: Value =
+        yaml_serde::from_str(&read_source("contrib/prometheus/alerts.yml")).expect("invalid YAML");
     let doc = read_source("docs/operations/alerts.md");
     let sections: Vec<&str> = doc.split("\n## ").skip(1).collect();
     let mut expressions = Vec::new();

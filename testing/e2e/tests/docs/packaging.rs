@@ -172,6 +172,70 @@ fn cross_release_reports_missing_target() {
 }
 
 #[test]
+fn release_compiles_with_the_commit_time_unless_one_is_given() {
+    let log = run(Command::new("git").current_dir(source("")).args(["log", "-1", "--format=%ct"]));
+    if !log.status.success() {
+        oxetcd_e2e::skipped!("the source is not a git checkout");
+        return;
+    }
+    let commit_time = text(&log.stdout);
+
+    // The stand-in for cargo prints its subcommand and the time, and fails every build.
+    let dir = TempDir::new("build-time");
+    let cargo = dir.join("cargo.sh");
+    let script =
+        "#!/bin/sh\n[ $1 = clean ] && exec echo clean\necho $1 $SOURCE_DATE_EPOCH\nexit 1\n";
+    fs::write(&cargo, script).expect("failed to write the file");
+    fs::set_permissions(&cargo, fs::Permissions::from_mode(0o755)).expect("failed to set the mode");
+
+    let cargo_calls = |given: Option<&str>| {
+        let mut xtask = Command::new(programs_dir().join("xtask"));
+        xtask.args(["release", "tarball", "--out"]).arg(dir.path());
+        xtask.env("CARGO", &cargo).env("CARGO_TARGET_DIR", dir.join("target"));
+        match given {
+            Some(time) => xtask.env("SOURCE_DATE_EPOCH", time),
+            None => xtask.env_remove("SOURCE_DATE_EPOCH"),
+        };
+        text(&run(&mut xtask).stdout)
+    };
+
+    assert_eq!(cargo_calls(None), format!("build {commit_time}"));
+    // Another time must not reuse what was compiled with the previous one.
+    assert_eq!(cargo_calls(Some(EPOCH)), format!("clean\nbuild {EPOCH}\n"));
+    assert_eq!(cargo_calls(Some(EPOCH)), format!("build {EPOCH}\n"));
+}
+
+/// CRI-O 1.34 and Podman do not assume that an image without a registry is on Docker Hub.
+#[test]
+fn image_names_include_a_registry() {
+    let values: Value = yaml_serde::from_str(&read_source("contrib/helm/oxetcd/values.yaml"))
+        .expect("invalid YAML");
+    let mut names = Vec::new();
+    for image in [&values["image"], &values["hooks"]["kubectlImage"]] {
+        let field = |name: &str| image[name].as_str().expect("expected a JSON string");
+        let name = format!("{}/{}", field("registry"), field("repository"));
+        names.push(name.trim_start_matches('/').to_owned());
+    }
+
+    for (file, marker) in [
+        ("packaging/Dockerfile", "FROM "),
+        ("contrib/kubernetes/kubeadm-config.yaml", "imageRepository: "),
+        ("contrib/kubernetes/statefulset.yaml", "image: "),
+        ("contrib/kubernetes/static-pod.yaml", "image: "),
+    ] {
+        let content = read_source(file);
+        let found = content.lines().filter_map(|line| line.trim_start().strip_prefix(marker));
+        names.extend(found.map(str::to_owned));
+    }
+
+    assert!(names.len() >= 7, "{names:?}");
+    for name in names {
+        let has_registry = name.split_once('/').is_some_and(|(host, _)| host.contains('.'));
+        assert!(has_registry, "{name} names no registry");
+    }
+}
+
+#[test]
 fn debian_package_is_valid_and_installs() {
     oxetcd_e2e::long_test!();
     if !is_installed("dpkg-deb") {
@@ -193,9 +257,8 @@ fn debian_package_is_valid_and_installs() {
         fs::read_to_string(root.join("DEBIAN/conffiles")).expect("failed to read the file"),
         "/etc/default/etcd\n"
     );
-    for path in
-        ["etc/default/etcd", "usr/lib/systemd/system/etcd.service", "usr/lib/sysusers.d/etcd.conf"]
-    {
+    assert_eq!(mode(&root.join("etc/default/etcd")), 0o640);
+    for path in ["usr/lib/systemd/system/etcd.service", "usr/lib/sysusers.d/etcd.conf"] {
         assert_eq!(mode(&root.join(path)), 0o644, "{path}");
     }
     for path in [
@@ -236,7 +299,8 @@ fn mode(path: &Path) -> u32 {
         & 0o7777
 }
 
-/// Installs and purges the package with dpkg in a throwaway overlay of the host's root file system.
+/// Installs, upgrades and purges the package with dpkg in a throwaway overlay of the host's root
+/// file system. The upgrades find the settings world-readable, private, and with an override.
 fn install(deb: &Path, out: &TempDir) {
     let script = format!(
         "set -e
@@ -250,7 +314,21 @@ fn install(deb: &Path, out: &TempDir) {
             command -v adduser >/dev/null || exit 77
             userdel etcd 2>/dev/null || true
             rm -rf /var/lib/etcd
-            dpkg --force-depends --force-conflicts --force-overwrite -i /tmp/oxetcd.deb >&2
+            install_package() {{
+                dpkg --force-depends --force-conflicts --force-overwrite -i /tmp/oxetcd.deb >&2
+                stat -c \"%a %U:%G\" /etc/default/etcd
+            }}
+            upgrade_with_mode() {{
+                chown root:root /etc/default/etcd
+                chmod $1 /etc/default/etcd
+                install_package
+            }}
+            install_package
+            echo AWS_SECRET_ACCESS_KEY=secret >>/etc/default/etcd
+            upgrade_with_mode 644
+            upgrade_with_mode 600
+            dpkg-statoverride --add root root 644 /etc/default/etcd >&2
+            upgrade_with_mode 644
             etcd --version | head -1
             stat -c \"%a %U\" /var/lib/etcd
             getent passwd etcd | cut -d: -f1,6
@@ -273,7 +351,8 @@ fn install(deb: &Path, out: &TempDir) {
     assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
     assert_eq!(
         text(&output.stdout),
-        "etcd Version: 3.7.5\n700 etcd\netcd:/var/lib/etcd\nkept\ngone\n"
+        "640 root:etcd\n640 root:etcd\n600 root:root\n644 root:root\n\
+         etcd Version: 3.7.5\n700 etcd\netcd:/var/lib/etcd\nkept\ngone\n"
     );
 }
 
@@ -589,9 +668,12 @@ fn kubernetes_examples_parse_and_use_valid_flags() {
         ("statefulset.yaml", 1, &["Service", "Service", "PodDisruptionBudget", "StatefulSet"]),
         ("servicemonitor.yaml", 0, &["ServiceMonitor"]),
     ] {
-        let documents: Vec<Value> =
-            serde_saphyr::from_multiple(&read_source(&format!("contrib/kubernetes/{file}")))
-                .unwrap_or_else(|e| panic!("{file}: {e}"));
+        let source = read_source(&format!("contrib/kubernetes/{file}"));
+        let documents: Vec<Value> = yaml_serde::Deserializer::from_str(&source)
+            .map(|document| {
+                serde::Deserialize::deserialize(document).unwrap_or_else(|e| panic!("{file}: {e}"))
+            })
+            .collect();
         let found: Vec<&str> = documents
             .iter()
             .map(|document| document["kind"].as_str().expect("expected a JSON string"))

@@ -116,7 +116,7 @@ pub const CONFIG_FILE: Target = Target {
     },
     run: |input| {
         let mut config = Config::default();
-        let read = config::read_file(&String::from_utf8_lossy(input), &mut config);
+        let read = config::read_file(input, &mut config);
         checked_ok(config::validate(&config, &mut Vec::new()));
         read.is_ok()
     },
@@ -157,7 +157,7 @@ pub const LIMITS_FILE: Target = Target {
         ])
     },
     run: |input| {
-        let parsed = config::limits::parse(&String::from_utf8_lossy(input));
+        let parsed = config::limits::parse(input);
         checked_ok(parsed).is_some()
     },
     ..EMPTY

@@ -5,22 +5,22 @@
 //! as `10m` for a duration. A second pass handles the keys that Go ignores: each is applied if its
 //! meaning is clear (see `keys`), and each causes a warning.
 
+use super::backup_names::{self, BackupUrls};
 use super::cli::LoadError;
 use super::has_wal;
 use super::keys::{self, KeyMatch};
 use super::removed::{Removed, Sources, Successor, not_applied};
 use super::table::{Config, FLAGS, Flag, Section, Slot};
-use super::yaml_lines;
+use super::yaml::{self, Rules};
 use crate::logging::{Level, LogRecord};
 use serde_json::{Map, Value};
-use serde_saphyr::DuplicateKeyPolicy;
 
 /// Applies the file's settings to `config`.
 ///
 /// # Errors
 /// Returns the first error in the file, with Go etcd's message where one exists.
-pub fn read(text: &str, config: &mut Config) -> Result<(), LoadError> {
-    read_with_sources(text, config, &mut Vec::new())?;
+pub fn read(contents: impl AsRef<[u8]>, config: &mut Config) -> Result<(), LoadError> {
+    read_with_sources(contents.as_ref(), config, &mut Vec::new())?;
     Ok(())
 }
 
@@ -30,38 +30,27 @@ pub fn read(text: &str, config: &mut Config) -> Result<(), LoadError> {
 /// # Errors
 /// Returns the first error in the file.
 pub fn read_with_sources(
-    text: &str,
+    contents: &[u8],
     config: &mut Config,
     logs: &mut Vec<LogRecord>,
 ) -> Result<Sources, LoadError> {
-    let options = serde_saphyr::options! {
-        duplicate_keys: DuplicateKeyPolicy::LastWins,
-        legacy_octal_numbers: true,
-        with_snippet: false,
-    };
-
-    let text = yaml_lines::first_document(text);
-    if let Some((line, reason)) = yaml_lines::find_tab_indent(text) {
-        let location = if line == 0 { String::new() } else { format!(" line {}:", line + 1) };
-        return Err(LoadError::Verify(format!(
-            "error converting YAML to JSON: yaml:{location} {reason}"
-        )));
+    let document = yaml::parse(contents, Rules::Go)
+        .map_err(|e| LoadError::Verify(format!("error converting YAML to JSON: yaml: {e}")))?;
+    if document.has_more {
+        let message = "ignoring the configuration file after its first YAML document, as Go etcd \
+                       does; remove the line with --- or ... to use the rest";
+        logs.push(LogRecord::new(Level::Warn, message));
     }
 
-    let document: Value = if text.trim().is_empty() {
-        Value::Null
-    } else {
-        serde_saphyr::from_str_with_options(text, options).map_err(|e| {
-            let line = e.location().map_or(0, |l| l.line());
-            LoadError::Verify(format!("error converting YAML to JSON: yaml: line {line}: {e}"))
-        })?
-    };
-
-    match document {
+    match document.value {
         Value::Null => Ok(Sources::default()),
         Value::Object(settings) => {
+            let urls = BackupUrls::new(|name| {
+                let mut given = settings.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
+                given.any(|(_, value)| !value.is_null() && value != "")
+            });
             let mut reader =
-                Reader { config, logs, sources: Sources::default(), unknown: Vec::new() };
+                Reader { config, logs, urls, sources: Sources::default(), unknown: Vec::new() };
             reader.known_keys(&settings, "")?;
 
             let peer_section_is_empty =
@@ -83,6 +72,7 @@ fn decode_error(text: &str) -> LoadError {
 struct Reader<'a> {
     config: &'a mut Config,
     logs: &'a mut Vec<LogRecord>,
+    urls: BackupUrls,
     sources: Sources,
     /// Dotted paths and values of the configuration file keys that Go etcd would ignore, saved for
     /// `unknown_keys`.
@@ -107,6 +97,9 @@ impl<'a> Reader<'a> {
             match (flag, value) {
                 // A known key or section without a value changes nothing.
                 (_, Value::Null) if flag.is_some() || is_section => {}
+                (Some(flag), _) if let Some(warning) = self.urls.unused_warning(flag, &written) => {
+                    self.logs.push(warning);
+                }
                 (Some(flag), _) => {
                     let warning = apply_setting_leniently(flag, value, self.config)?;
                     self.logs.extend(warning);
@@ -154,6 +147,13 @@ impl<'a> Reader<'a> {
         for (path, value) in std::mem::take(&mut self.unknown) {
             let record = match keys::match_key(&path) {
                 KeyMatch::Removed(removed) => self.removed_key(&path, removed, value),
+                // Files that were written for Go etcd do not mean oxetcd's own settings.
+                KeyMatch::Setting(flag) | KeyMatch::Typo(flag) if flag.is_extension() => {
+                    if self.urls.uses(flag) || backup_names::is_critical(flag) {
+                        return Err(backup_names::near_miss(&path, flag.key));
+                    }
+                    ignored_key_warning(&path, Some(flag))
+                }
                 // A likely typo never overrides a setting that is already given.
                 KeyMatch::Typo(flag) if self.sources.contains(flag.id()) => {
                     ignored_key_warning(&path, Some(flag))
@@ -380,8 +380,8 @@ fn apply_setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), 
         Slot::Int(field) => *field(config) = signed(value).ok_or_else(wrong_type)?,
         Slot::Nanoseconds(field) => *field(config) = signed(value).ok_or_else(wrong_type)?,
         Slot::Duration(field) => {
-            let nanoseconds = signed(value).ok_or_else(wrong_type)?;
-            *field(config) = gocompat::clamp(nanoseconds);
+            let nanoseconds = signed(value).filter(|number| *number >= 0 || !flag.is_extension());
+            *field(config) = gocompat::clamp(nanoseconds.ok_or_else(wrong_type)?);
         }
         // Store these strings unchecked. `validate` rejects a bad `initial-cluster-state` later,
         // and a `v2-deprecation` from the file is never validated.
