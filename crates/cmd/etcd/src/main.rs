@@ -30,11 +30,19 @@ use std::time::Duration;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "jemalloc reads its options from an exported symbol")]
+// SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to override, and the
+// string is NUL-terminated.
+#[unsafe(export_name = "_rjem_malloc_conf")]
+static ALLOCATOR_OPTIONS: &u8 = &oxetcd_pprof::JEMALLOC_OPTIONS.to_bytes_with_nul()[0];
+
 const EXIT_USAGE: u8 = 2;
 /// Exit code after a panic, the same as the Go runtime's.
 const EXIT_PANIC: i32 = 2;
 
 fn main() -> ExitCode {
+    platform::disable_huge_pages();
     std::panic::set_hook(Box::new(panic_hook));
 
     let code = run_command();
@@ -57,10 +65,10 @@ fn run_command() -> ExitCode {
         cli::eprint_line(format!("etcd: failed to raise the soft limit of file descriptors: {e}"));
     }
 
-    // Skip variables that are not UTF-8, because they cannot be etcd settings.
-    let mut env: Vec<(String, String)> = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect();
+    let mut env = match settings_in_environment() {
+        Ok(env) => env,
+        Err(name) => return usage_error(&format!("the value of {name} is not UTF-8")),
+    };
     let arch_record = match check_arch(&mut env) {
         Ok(arch_record) => arch_record,
         Err(error) => {
@@ -101,6 +109,21 @@ fn run_command() -> ExitCode {
         }
         Invocation::Check(loaded) => check(*loaded, verify),
     }
+}
+
+/// Returns the environment variables that are UTF-8. Fails with the name of a setting that is not,
+/// because its default could be another data directory.
+fn settings_in_environment() -> Result<Vec<(String, String)>, String> {
+    let mut env = Vec::new();
+    for (name, value) in std::env::vars_os() {
+        let Ok(name) = name.into_string() else { continue };
+        match value.into_string() {
+            Ok(value) => env.push((name, value)),
+            Err(_) if config::is_setting_variable(&name) => return Err(name),
+            Err(_) => {}
+        }
+    }
+    Ok(env)
 }
 
 /// Runs `--check-config` and prints its report.

@@ -1,6 +1,6 @@
 //! Heap profiling. After [`start`], jemalloc records the stack of about one allocation per 512 KiB
 //! allocated. This requires jemalloc to be built and configured for profiling
-//! (`prof:true,prof_active:false,prof_accum:true` in `.cargo/config.toml`).
+//! (see [`crate::JEMALLOC_OPTIONS`]).
 
 use crate::format::Profile;
 use crate::symbols::{Frame, Symbols};

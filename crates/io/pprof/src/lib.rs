@@ -29,3 +29,10 @@ pub mod threads;
 pub use allocator::create_thread_arena;
 #[cfg(feature = "profiles")]
 pub use format::Profile;
+
+/// The options for jemalloc, which a program exports as `_rjem_malloc_conf`.
+///
+/// A background thread releases memory, because doing so can stall a network thread for
+/// milliseconds. Heap profiling is available, but inactive until `heap::start` is called.
+pub const JEMALLOC_OPTIONS: &std::ffi::CStr =
+    c"background_thread:true,dirty_decay_ms:100,prof:true,prof_active:false,prof_accum:true";

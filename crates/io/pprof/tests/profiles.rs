@@ -12,6 +12,12 @@ use std::time::{Duration, Instant};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+#[expect(unsafe_code, reason = "jemalloc reads its options from an exported symbol")]
+// SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to override, and the
+// string is NUL-terminated.
+#[unsafe(export_name = "_rjem_malloc_conf")]
+static ALLOCATOR_OPTIONS: &u8 = &oxetcd_pprof::JEMALLOC_OPTIONS.to_bytes_with_nul()[0];
+
 /// The part of pprof's `Profile` message that these tests read.
 #[derive(prost::Message)]
 struct Profile {
@@ -79,7 +85,7 @@ fn allocator_stats_reflect_allocations() {
 
 #[test]
 fn heap_profile_contains_allocating_function() {
-    heap::start().expect("jemalloc profiling is enabled in .cargo/config.toml");
+    heap::start().expect("jemalloc profiling is enabled by ALLOCATOR_OPTIONS");
     let held = black_box(allocate_64_mib());
     let heap = Heap::now().expect("jemalloc can dump a heap profile");
     assert!(heap.site_count() > 0);
