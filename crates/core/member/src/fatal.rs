@@ -92,11 +92,11 @@ impl std::fmt::Display for Fatal {
             Fatal::Damaged(text) => write!(
                 f,
                 "{text}. If another member is healthy, move member/snap away and start this one \
-                 again, run `etcdctl member replace` for it, or let --autopilot repair it"
+                 again, run `etcdctl member replace NAME --peer-urls=URL` for it, or let --autopilot repair it"
             ),
             Fatal::Diverged(text, _) | Fatal::WalDamaged(text) | Fatal::Stale(text, _) => write!(
                 f,
-                "{text}. If a majority of the cluster is healthy, run `etcdctl member replace` for \
+                "{text}. If a majority of the cluster is healthy, run `etcdctl member replace NAME --peer-urls=URL` for \
                  this member, or let --autopilot repair it"
             ),
             Fatal::Recovering(..) => f.write_str("an operator has run etcdctl cluster recover"),

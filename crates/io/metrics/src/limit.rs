@@ -68,7 +68,7 @@ impl Limit {
             }
             Limit::RequestSize => ("request_size", "raise --max-request-bytes or --max-txn-ops"),
             Limit::RequestQueue => ("request_queue", "send fewer requests at once, or add CPUs"),
-            Limit::WriteBacklog => ("write_backlog", "check the disks with etcdctl doctor"),
+            Limit::WriteBacklog => ("write_backlog", "check the disks with etcdctl check doctor"),
             Limit::Space => ("space", "compact, delete keys, or raise --quota-backend-bytes"),
             Limit::Connections => ("connections", "raise the limit of open files"),
             Limit::PinnedPages => ("pinned_pages", "read responses faster, or compact less often"),

@@ -304,12 +304,14 @@ fn log_ownership(timeline: Timeline, status: &OwnershipStatus) {
             timeline,
             rivals = Vec::from_iter(rivals.iter().copied().map(names::timeline)).join(","),
             "backup failed: --backup-url also has another cluster's backup, so a restore cannot \
-             choose; compare them with etcdctl backup list, and run etcdctl backup promote"
+             choose; compare them with etcdctl backup list URL, and run \
+             etcdctl backup promote URL TIMELINE"
         ),
         OwnershipStatus::Silenced => error!(
             timeline,
             "backup failed: --backup-url belongs to another cluster, so this one is not backed \
-             up; give it its own URL, or stop the other one and run etcdctl backup promote"
+             up; give it its own URL, or stop the other one and run \
+             etcdctl backup promote URL TIMELINE"
         ),
     }
 }

@@ -453,8 +453,8 @@ impl Backup {
     fn ambiguous(&self, problem: &str, timelines: impl Iterator<Item = Timeline>) -> Error {
         let names: Vec<String> = timelines.map(names::timeline).collect();
         Error::Config(format!(
-            "{} {problem}; compare them with etcdctl backup list, and pass one of these to \
-             --timeline (for etcd, --restore-timeline): {}",
+            "{0} {problem}; compare them with etcdctl backup list {0}, and pass one of these to \
+             --timeline (for etcd, --restore-timeline): {1}",
             self.store.url(),
             names.join(", ")
         ))
@@ -510,7 +510,7 @@ impl Backup {
         let mut ranges: Vec<String> =
             windows.iter().take(MAX_LISTED_WINDOWS).map(describe).collect();
         if windows.len() > MAX_LISTED_WINDOWS {
-            ranges.push("more that etcdctl backup list shows".to_owned());
+            ranges.push(format!("more; see etcdctl backup list {}", self.store.url()));
         }
 
         Error::Unrestorable(format!(

@@ -56,7 +56,7 @@ impl std::fmt::Display for Wait {
                 f,
                 "this member has stopped serving, because it started a cluster of its own, but \
                  member {leader:x} leads one that still lists it; check --data-dir. If its data is \
-                 lost, run etcdctl member replace in that cluster. To serve this member's data \
+                 lost, run etcdctl member replace NAME --peer-urls=URL in that cluster. To serve this member's data \
                  instead, stop that cluster and run etcdctl cluster resume"
             ),
             Wait::Recovered(peer) => write!(

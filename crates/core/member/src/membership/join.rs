@@ -245,7 +245,7 @@ impl std::fmt::Display for Obstacle {
             ),
             Obstacle::NotAuthorized => f.write_str(
                 "authentication is enabled, and the cluster's peer port cannot tell members from \
-                 clients; add this member with etcdctl member add --learner, or give the peers \
+                 clients; add this member with etcdctl member add NAME --learner --peer-urls=URL, or give the peers \
                  their own CA",
             ),
             Obstacle::LocalOnlyUrl(url) => write!(

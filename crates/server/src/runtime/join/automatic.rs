@@ -117,7 +117,7 @@ impl AutomaticJoin {
 
                     tracing::warn!(
                         "not restoring the backup yet, because it lists other members, which may \
-                         have newer data. If they are permanently lost, use etcdctl backup restore, \
+                         have newer data. If they are permanently lost, use etcdctl backup restore URL --data-dir DIR, \
                          or give this machine a new name and peer URL"
                     );
                 }
