@@ -164,7 +164,7 @@ impl Tree {
 }
 
 fn wording_problem(line: &str) -> Option<String> {
-    let words = split_identifiers(line).replace("so long as", "");
+    let words = split_identifiers(line).replace("so long as", "").replace("span processor", "");
     for (terms, replacement) in TERMS {
         if let Some(term) = terms.iter().find(|term| contains_phrase(&words, term)) {
             return Some(format!("replace \"{term}\" with: {replacement}"));
