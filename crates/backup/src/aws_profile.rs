@@ -3,7 +3,6 @@
 //! Without static keys, requests are made as the machine's role. A mistake in the file or in the
 //! profile's name must therefore be an error, and not an empty profile.
 
-use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 
 /// The only profile that need not exist.
@@ -22,7 +21,8 @@ pub fn load(file: Option<PathBuf>, home: &Path, profile: &str) -> Result<Setting
     let failed = |e: String| format!("cannot use the AWS credentials file {}: {e}", path.display());
 
     let bytes = match std::fs::read(&path) {
-        Err(e) if is_default_file && matches!(e.kind(), NotFound | NotADirectory) => Vec::new(),
+        // A service may not even be allowed to look into its home directory.
+        Err(_) if is_default_file && !path.exists() => Vec::new(),
         read => read.map_err(|e| failed(e.to_string()))?,
     };
     let text = crate::utf8(&bytes).map_err(|e| failed(e.to_string()))?;

@@ -76,6 +76,8 @@ fn millis(duration: Duration) -> u64 {
 pub trait Host: Source + Send + Sync + 'static {
     /// Returns whether this member is responsible for uploading.
     fn is_leader(&self) -> bool;
+    /// Returns how many bytes the memory limit now allows for changes that wait for upload.
+    fn max_buffer_bytes(&self) -> usize;
     fn notify(&self, notice: Notice);
     fn set_status(&self, status: Status);
 }
@@ -131,10 +133,11 @@ impl Service {
             retention_ms: millis(settings.retention),
             buffer_bytes: usize::try_from(settings.buffer_bytes).unwrap_or(usize::MAX),
         };
+        let buffer_bytes = config.buffer_bytes;
         let uploader = Uploader::new(config, origin.base, origin.proven);
         let shared = Arc::new(Shared { repository, keys: settings.keys, host: Box::new(host) });
 
-        let driver = Driver { uploader, shared: shared.clone() };
+        let driver = Driver { uploader, buffer_bytes, shared: shared.clone() };
         let (inputs, queue) = mpsc::sync_channel(QUEUE_BATCHES);
         let thread = spawn("backup", move || driver.run(&queue))?;
         Ok(Service { inputs, thread, shared })
@@ -166,6 +169,8 @@ type Finished = (TaskKind, Result<Outcome, Error>);
 /// The state of the uploader's thread.
 struct Driver {
     uploader: Uploader,
+    /// The configured size of the buffer, which the memory limit may lower.
+    buffer_bytes: usize,
     shared: Arc<Shared>,
 }
 
@@ -182,6 +187,8 @@ impl Driver {
                 self.start_task(task, sender.clone());
             }
             let finished = results.recv_timeout(POLL_INTERVAL);
+
+            self.uploader.resize_buffer(self.buffer_bytes.min(host.max_buffer_bytes()));
 
             // Take the deltas first, because a listing is compared with them.
             let is_stopping = !self.receive(inputs);

@@ -65,10 +65,10 @@ fn run_command() -> ExitCode {
         cli::eprint_line(format!("etcd: failed to raise the soft limit of file descriptors: {e}"));
     }
 
-    let mut env = match settings_in_environment() {
-        Ok(env) => env,
-        Err(name) => return usage_error(&format!("the value of {name} is not UTF-8")),
-    };
+    // A setting whose value is changed by this conversion is refused when it is read.
+    let to_text = |text: OsString| text.to_string_lossy().into_owned();
+    let mut env: Vec<(String, String)> =
+        std::env::vars_os().map(|(name, value)| (to_text(name), to_text(value))).collect();
     let arch_record = match check_arch(&mut env) {
         Ok(arch_record) => arch_record,
         Err(error) => {
@@ -109,21 +109,6 @@ fn run_command() -> ExitCode {
         }
         Invocation::Check(loaded) => check(*loaded, verify),
     }
-}
-
-/// Returns the environment variables that are UTF-8. Fails with the name of a setting that is not,
-/// because its default could be another data directory.
-fn settings_in_environment() -> Result<Vec<(String, String)>, String> {
-    let mut env = Vec::new();
-    for (name, value) in std::env::vars_os() {
-        let Ok(name) = name.into_string() else { continue };
-        match value.into_string() {
-            Ok(value) => env.push((name, value)),
-            Err(_) if config::is_setting_variable(&name) => return Err(name),
-            Err(_) => {}
-        }
-    }
-    Ok(env)
 }
 
 /// Runs `--check-config` and prints its report.

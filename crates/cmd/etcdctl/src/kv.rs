@@ -80,6 +80,11 @@ fn key_range(parsed: &Parsed) -> Result<(Bytes, Bytes), Exit> {
         return Err(Exit::arguments(RANGE_AND_END));
     }
     parsed.refuse_args_after(2)?;
+    if parsed.is_switch_value(1) && !parsed.is_true("range") {
+        return Err(Exit::arguments(
+            "true or false after a flag would be the range end; write --FLAG=true or --FLAG=false",
+        ));
+    }
 
     let arg = |index: usize| {
         parsed.args.get(index).map(|arg| Bytes::copy_from_slice(arg)).unwrap_or_default()

@@ -1,26 +1,14 @@
 //! Formats names, sizes, times and tables for people.
 
+pub use cli::advice::{masked, shell_quoted};
 use std::time::Duration;
 
 /// Maximum number of characters that [`printable`] keeps.
 const NAME_CHARS_MAX: usize = 60;
 
-/// Replaces control characters. Clients and peers choose names and error messages, which must not
-/// reach the terminal as control sequences.
-pub fn masked(text: &str) -> String {
-    text.replace(char::is_control, "?")
-}
-
 /// Returns the start of a name, [`masked`].
 pub fn printable(name: &[u8]) -> String {
     masked(&String::from_utf8_lossy(name)).chars().take(NAME_CHARS_MAX).collect()
-}
-
-/// Quotes an argument of a suggested command. A client can put shell syntax into a member's URL.
-pub fn shell_quoted(argument: &str) -> String {
-    // The commas of a list need no quotes.
-    let quote = |item| shlex::try_quote(&masked(item)).unwrap_or_default().into_owned();
-    Vec::from_iter(argument.split(',').map(quote)).join(",")
 }
 
 /// Formats a number of bytes, such as `2.1 GB`.

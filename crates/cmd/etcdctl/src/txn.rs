@@ -263,8 +263,17 @@ fn request(
         return Err(invalid());
     };
 
-    if name != "del" && parsed.refuse_args_after(2).is_err() {
+    let is_too_long = name == "del" && parsed.args.len() > 2;
+    if is_too_long || parsed.refuse_args_after(2).is_err() {
         return Err(line.refused("too many words; put a key or value that has spaces in quotes"));
+    }
+
+    // A shell would join `/a/"b c"` or `/a/b\ c` into one key. Here they are the ends of a range.
+    if let ("del", [key, _]) = (name, &parsed.args[..])
+        && (key.ends_with(b"\\") || key.contains(&b'"') || key.contains(&b'\''))
+        && !parsed.is_true("range")
+    {
+        return Err(line.refused("put the whole key in quotes, or add --range to delete a range"));
     }
 
     let op = match name {
@@ -343,6 +352,9 @@ mod tests {
             r#"put k "{"a":1}""#,
             r#"put k {"a": 1}"#,
             "get a b c",
+            "del a b c",
+            r#"del /share/"old report""#,
+            r"del /share/old\ report",
         ] {
             let exit = read(format!("\nget k\n{line}\n\n\n")).unwrap_err();
             let start = format!("invalid txn line 3: {line} (");

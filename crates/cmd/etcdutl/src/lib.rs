@@ -185,11 +185,9 @@ fn version(_: &mut Call) -> Result<(), Exit> {
     print_line(format!("etcdutl version: {}\nAPI version: {api}", api::version::SERVER))
 }
 
-/// Quotes an argument of a suggested command, if a shell would change it.
+/// Quotes a path or name in a suggested command.
 fn shell_quoted(argument: impl ToString) -> String {
-    let text = argument.to_string();
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "/._-=:".contains(c));
-    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    cli::advice::shell_quoted(&argument.to_string())
 }
 
 /// An output format of etcdutl.

@@ -73,8 +73,8 @@ pub struct Member<T> {
     // Requests in progress.
     pub(crate) ids: IdGenerator,
     pub(crate) backpressure: backpressure::Backpressure<crate::Call<T>>,
-    /// The current memory limit, if it has changed since the start.
-    pub(crate) resized_memory: Option<crate::memory::MemoryPlan>,
+    /// The last [`Input::MemoryLimit`](crate::Input::MemoryLimit), and when it arrived.
+    pub(crate) followed_memory: Option<(crate::memory::MemoryPlan, u64)>,
     pub(crate) proposals: Proposals<T>,
     pub(crate) reads: read_index::ReadIndexQueue<T>,
     pub(crate) forwarder: forward::Forwarder<T>,

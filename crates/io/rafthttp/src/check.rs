@@ -52,6 +52,10 @@ pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(
     Ok(())
 }
 
+/// The end of the error for a response that may be a proxy's.
+pub const NOT_FROM_MEMBER: &str =
+    "is not from a running etcd member; check the peer URL and any proxy";
+
 /// Checks that a response has the cluster ID header, and is therefore not a proxy's. Members of
 /// all versions send it for raft messages, streams, members, promotions, downgrades and hashes,
 /// except when a hash request fails.
@@ -62,10 +66,7 @@ pub(crate) fn from_member(status: StatusCode, headers: &HeaderMap) -> Result<(),
 /// Describes a response that may be a proxy's. It omits the body, because callers search errors for
 /// the texts of TLS failures and timeouts.
 pub(crate) fn not_from_member(status: StatusCode) -> String {
-    format!(
-        "http status {} is not from a running etcd member; check the peer URL and any proxy",
-        status.as_u16()
-    )
+    format!("http status {} {NOT_FROM_MEMBER}", status.as_u16())
 }
 
 /// Returns whether the peer version in the response `headers` supports streams (Go etcd's

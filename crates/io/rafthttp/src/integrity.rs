@@ -102,7 +102,7 @@ pub async fn status(client: &PeerClient, url: &Url) -> Result<Option<Bytes>, Pee
         StatusCode::OK => Ok(Some(response.body)),
         // Proxies that are written in Go send the same text, but report no etcd version.
         StatusCode::NOT_FOUND if response.is_error("404 page not found") => {
-            versions(client, url).await?;
+            versions(client, url).await.map_err(|_| not_from_member(response.status))?;
             Ok(None)
         }
         other => Err(not_from_member(other).into()),

@@ -77,6 +77,7 @@ mod stream;
 mod transport;
 mod url;
 
+pub use check::NOT_FROM_MEMBER;
 pub use client::{
     PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members,
     members_if_joined, post_message, promote, renew_lease, versions,

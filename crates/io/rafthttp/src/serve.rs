@@ -355,7 +355,7 @@ pub(crate) enum BodyError {
 #[derive(Debug)]
 pub(crate) struct BodyBudget {
     total: Arc<AtomicUsize>,
-    limit: usize,
+    pub limit: AtomicUsize,
 }
 
 /// The bytes that one request body has reserved in the budget, released on drop.
@@ -367,11 +367,15 @@ struct Reservation {
 
 impl BodyBudget {
     pub fn new(limit: usize) -> BodyBudget {
-        BodyBudget { total: Arc::default(), limit }
+        BodyBudget { total: Arc::default(), limit: limit.into() }
     }
 
     fn reserve(&self) -> Reservation {
-        Reservation { total: self.total.clone(), limit: self.limit, bytes: 0 }
+        Reservation {
+            total: self.total.clone(),
+            limit: self.limit.load(Ordering::Relaxed),
+            bytes: 0,
+        }
     }
 }
 

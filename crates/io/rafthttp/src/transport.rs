@@ -553,6 +553,11 @@ impl Transport {
         self.shared.peer(id)?.link.active_since()
     }
 
+    /// Replaces [`Config::max_body_bytes`] for later requests.
+    pub fn set_max_body_bytes(&self, bytes: usize) {
+        self.shared.bodies.limit.store(bytes, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// Returns a counter that grows while a large message or a database snapshot arrives.
     pub fn bulk_received(&self) -> u64 {
         self.shared.bulk.get()

@@ -14,7 +14,7 @@ impl Config {
             snapshot_interval: self.backup_snapshot_interval,
             check_interval: self.backup_check_interval,
             retention: self.backup_retention,
-            buffer_bytes: self.backup_buffer_bytes.min(self.memory_plan().queue() as u64),
+            buffer_bytes: self.backup_buffer_bytes,
             keys: backup::keys::for_writing(&self.backup_recipients, &self.backup_auth_key_file)?,
         };
         settings.validated()

@@ -37,6 +37,13 @@ impl BackupUrls {
     pub fn uses(self, flag: &Flag) -> bool {
         flag.section == Section::Backup && (self.has_backup || self.has_restore)
     }
+
+    /// Returns whether the unknown file key `path` sounds like it should protect the backup.
+    pub fn suggests_key(self, path: &str) -> bool {
+        let path = path.to_lowercase();
+        let names_key = ["recipient", "crypt", "key"].iter().any(|word| path.contains(word));
+        self.has_backup && path.starts_with("backup") && names_key
+    }
 }
 
 /// Returns whether a file key that nearly names `flag` is an error even without a URL, because the

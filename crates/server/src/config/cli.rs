@@ -261,11 +261,6 @@ pub fn flag_to_env(flag: &str) -> String {
     format!("ETCD_{}", flag.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Returns whether the environment variable `name` configures the member.
-pub fn is_setting_variable(name: &str) -> bool {
-    name == "ETCD_CONFIG_FILE" || FLAGS.iter().any(|flag| flag_to_env(flag.name) == name)
-}
-
 fn from_flags_and_env(
     config: &mut Config,
     given: &BTreeSet<&'static str>,
@@ -414,7 +409,11 @@ fn from_env(
             continue;
         }
 
-        match flag.set(config, value) {
+        let result = match value.contains(char::REPLACEMENT_CHARACTER) {
+            true => Err("it is not UTF-8 text".to_owned()),
+            false => flag.set(config, value),
+        };
+        match result {
             // Like Go etcd, report only the last of several invalid environment variables.
             Err(reason) => {
                 failure = Some(format!("invalid value {} for {variable}: {reason}", quote(value)))

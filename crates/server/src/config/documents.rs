@@ -420,7 +420,7 @@ mod tests {
     #[test]
     fn sample_config_equals_defaults() {
         let mut config = Config::default();
-        assert_eq!(read_file(&sample(), &mut config), Ok(()));
+        assert_eq!(read_file(sample(), &mut config), Ok(()));
         assert_eq!(config, Config::default());
 
         let sample = sample();

@@ -49,8 +49,14 @@ pub fn read_with_sources(
                 let mut given = settings.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
                 given.any(|(_, value)| !value.is_null() && value != "")
             });
-            let mut reader =
-                Reader { config, logs, urls, sources: Sources::default(), unknown: Vec::new() };
+            let mut reader = Reader {
+                config,
+                logs,
+                urls,
+                has_unused_backup_key: false,
+                sources: Sources::default(),
+                unknown: Vec::new(),
+            };
             reader.known_keys(&settings, "")?;
 
             let peer_section_is_empty =
@@ -73,6 +79,7 @@ struct Reader<'a> {
     config: &'a mut Config,
     logs: &'a mut Vec<LogRecord>,
     urls: BackupUrls,
+    has_unused_backup_key: bool,
     sources: Sources,
     /// Dotted paths and values of the configuration file keys that Go etcd would ignore, saved for
     /// `unknown_keys`.
@@ -98,6 +105,7 @@ impl<'a> Reader<'a> {
                 // A known key or section without a value changes nothing.
                 (_, Value::Null) if flag.is_some() || is_section => {}
                 (Some(flag), _) if let Some(warning) = self.urls.unused_warning(flag, &written) => {
+                    self.has_unused_backup_key = true;
                     self.logs.push(warning);
                 }
                 (Some(flag), _) => {
@@ -149,7 +157,8 @@ impl<'a> Reader<'a> {
                 KeyMatch::Removed(removed) => self.removed_key(&path, removed, value),
                 // Files that were written for Go etcd do not mean oxetcd's own settings.
                 KeyMatch::Setting(flag) | KeyMatch::Typo(flag) if flag.is_extension() => {
-                    if self.urls.uses(flag) || backup_names::is_critical(flag) {
+                    let is_url_of_unused = flag.name == "backup-url" && self.has_unused_backup_key;
+                    if self.urls.uses(flag) || backup_names::is_critical(flag) || is_url_of_unused {
                         return Err(backup_names::near_miss(&path, flag.key));
                     }
                     ignored_key_warning(&path, Some(flag))
@@ -177,6 +186,10 @@ impl<'a> Reader<'a> {
                     }
 
                     self.apply_misplaced_key(&path, flag, value)?
+                }
+                KeyMatch::Unknown(_) if self.urls.suggests_key(&path) => {
+                    let right = "backup-recipients or backup-auth-key-file";
+                    return Err(backup_names::near_miss(&path, right));
                 }
                 KeyMatch::Unknown(similar) => ignored_key_warning(&path, similar),
             };

@@ -297,7 +297,7 @@ mod tests {
             ("each-child-of: /a/, except: [/a/b/], keys: 1", "without \"/\""),
             ("user: b, leases: 1}, {name: a, user: c, leases: 1", "limit 2: an earlier limit"),
         ] {
-            let error = parse(&format!("limits: [{{name: a, {fields}}}]")).unwrap_err();
+            let error = parse(format!("limits: [{{name: a, {fields}}}]")).unwrap_err();
             assert!(error.to_string().contains(message), "{fields}: {error}");
         }
     }

@@ -31,7 +31,7 @@ mod validate;
 mod yaml;
 
 pub use self::tls::tls_version;
-pub use cli::{Invocation, LoadError, LoadedConfig, flag_to_env, is_setting_variable, load};
+pub use cli::{Invocation, LoadError, LoadedConfig, flag_to_env, load};
 pub(crate) use defaults::default_host;
 pub use file::{kind as json_kind, read as read_file};
 pub use gocompat::urls_map::{

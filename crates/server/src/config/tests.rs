@@ -589,6 +589,8 @@ fn near_miss_that_could_expose_or_lose_a_backup_prevents_the_start() {
         from_yaml("near", "backup-recipient: age1"),
         from_yaml("near", "backup_auth_key_file: a"),
         from_yaml("near", "restore_url: file:///a"),
+        from_yaml("near", "backup_url: file:///a\nbackup-recipients: age1"),
+        from_yaml("near", "backup-url: file:///a\nbackup-encryption-key: age1"),
         from_yaml("near", "backup-url: file:///a\nbackup_retention: 0"),
         loaded("", &[url, ("ETCD_BACKUP_RECIPIENT", "age1")]),
         loaded("", &[url, ("ETCD_BACKUP_AUTH_KEY", "a")]),
@@ -599,6 +601,12 @@ fn near_miss_that_could_expose_or_lose_a_backup_prevents_the_start() {
     // Kubernetes sets these for a service named `etcd-backup`.
     let links = [url, ("ETCD_BACKUP_PORT", "tcp://a:1"), ("ETCD_BACKUP_SERVICE_HOST", "a")];
     assert_eq!(loaded("", &links).failure, None);
+}
+
+#[test]
+fn variable_that_was_not_utf8_is_refused_if_it_is_used() {
+    assert!(loaded("", &[("ETCD_DATA_DIR", "/donn\u{fffd}es")]).failure.is_some());
+    assert_eq!(loaded("", &[("ETCD_BACKUP_RETENTION", "\u{fffd}")]).failure, None);
 }
 
 #[test]
@@ -926,7 +934,7 @@ fn every_flag_name_of_go_etcd_is_accepted_as_a_top_level_key() {
             }
 
             let mut config = Config::default();
-            assert_eq!(read_file(&format!("{key}: {in_file}"), &mut config), Ok(()), "{key}");
+            assert_eq!(read_file(format!("{key}: {in_file}"), &mut config), Ok(()), "{key}");
             assert_eq!(config, expected, "{key}");
         }
     }

@@ -212,6 +212,10 @@ impl Source for LocalMember {
 }
 
 impl Host for LocalMember {
+    fn max_buffer_bytes(&self) -> usize {
+        self.shared.memory.plan().queue()
+    }
+
     /// A member that has caught up has published itself. That request is the first entry by which a
     /// copy's history differs from its original's for certain, so a claim must come after it.
     fn is_leader(&self) -> bool {

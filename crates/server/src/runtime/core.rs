@@ -306,6 +306,10 @@ impl Core {
 
             if let Some(plan) = self.shared.memory.take_new_plan() {
                 self.member.handle(now, Input::MemoryLimit(plan))?;
+                self.peers.resize(plan);
+                if let Some(audit) = &self.shared.audit {
+                    audit.resize(plan);
+                }
             }
         }
 

@@ -126,6 +126,10 @@ fn is_tls_rejection(url: &Url, error: &PeerError) -> bool {
     if text.contains("tls: ") {
         return true;
     }
+    // A proxy that ends TLS says nothing about the member behind it.
+    if text.ends_with(rafthttp::NOT_FROM_MEMBER) {
+        return false;
+    }
 
     // A server checks the client's certificate only after the client has finished its handshake,
     // and may then close the connection without an alert.
@@ -149,7 +153,8 @@ async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Op
 /// The request failed, or the response is invalid.
 pub async fn status(client: &PeerClient, url: &Url) -> Result<Option<PeerStatus>, PeerError> {
     let Some(body) = rafthttp::status(client, url).await? else { return Ok(None) };
-    let status = PeerStatus::decode(&body).ok_or_else(|| format!("{url}: invalid status"))?;
+    let status = PeerStatus::decode(&body)
+        .ok_or_else(|| format!("{url}: the status {}", rafthttp::NOT_FROM_MEMBER))?;
     Ok(Some(status))
 }
 
@@ -275,5 +280,8 @@ mod tests {
             let error = PeerError::Failed(format!("dial {url}: {cause}"));
             assert_eq!(is_tls_rejection(&url, &error), is_rejection, "{cause}");
         }
+
+        let from_proxy = format!("http status 502 {}", rafthttp::NOT_FROM_MEMBER);
+        assert!(!is_tls_rejection(&url, &from_proxy.into()));
     }
 }

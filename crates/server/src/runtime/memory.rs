@@ -105,8 +105,8 @@ impl Memory {
         self.is_short.store(headroom == 0, Ordering::Relaxed);
 
         let (min_ms, max_ms) = MEASURE_INTERVAL_MS;
-        let pause_ms = (headroom / GROWTH_PER_MS).max(min_pause.as_millis() as usize);
-        Duration::from_millis(pause_ms.clamp(min_ms, max_ms) as u64)
+        Duration::from_millis((headroom / GROWTH_PER_MS).clamp(min_ms, max_ms) as u64)
+            .max(min_pause)
     }
 }
 

@@ -422,7 +422,7 @@ fn transport_config(config: &Config, credentials: &Credentials) -> rafthttp::Con
         connector: credentials.connector.clone(),
         dial_timeout: Duration::from_secs(1) + Duration::from_millis(config.election_timeout),
         threads: Parallelism::within(config.memory_plan()).peers,
-        max_body_bytes: 2 * config.memory_plan().unwritten(),
+        max_body_bytes: config.memory_plan().peer_bodies(),
         timeouts: rafthttp::Timeouts {
             read: config.raft_read_timeout,
             write: config.raft_write_timeout,

@@ -153,6 +153,13 @@ impl Drop for Peers {
 }
 
 impl Peers {
+    /// Fits the transport to a new memory limit.
+    pub fn resize(&self, plan: crate::config::MemoryPlan) {
+        if let Some(transport) = &self.transport {
+            transport.set_max_body_bytes(plan.peer_bodies());
+        }
+    }
+
     /// Attaches the transport and connects it to the current members.
     pub fn attach(&mut self, transport: Transport, applied: &Applied) {
         self.transport = Some(transport);

@@ -54,3 +54,16 @@ fn file_id(fd: BorrowedFd<'_>) -> Option<(u64, u64)> {
     let metadata = file.metadata().ok()?;
     Some((metadata.dev(), metadata.ino()))
 }
+
+/// Replaces control characters. Clients and peers choose names and error messages, which must not
+/// reach the terminal as control sequences.
+pub fn masked(text: &str) -> String {
+    text.replace(char::is_control, "?")
+}
+
+/// Quotes an argument of a suggested command. A client can put shell syntax into a member's URL.
+pub fn shell_quoted(argument: &str) -> String {
+    // The commas of a list need no quotes.
+    let quote = |item| shlex::try_quote(&masked(item)).unwrap_or_default().into_owned();
+    Vec::from_iter(argument.split(',').map(quote)).join(",")
+}

@@ -122,8 +122,8 @@ pub struct Parsed {
     pub args: Vec<Vec<u8>>,
     /// Number of positional arguments before `--`, if it was present.
     pub before_dash: Option<usize>,
-    /// Indexes of the positional arguments that are the word `true` right after a switch.
-    true_after_flag: Vec<usize>,
+    /// Indexes of the positional arguments that are `true` or `false` right after a switch.
+    switch_values: Vec<usize>,
 }
 
 impl std::fmt::Debug for Parsed {
@@ -198,8 +198,10 @@ impl Parsed {
     /// # Errors
     /// Exits with code 128, naming the first such argument.
     pub fn refuse_args_in(&self, mut indexes: Range<usize>) -> Result<(), Exit> {
-        let has_meaning =
-            |index: &usize| !self.args[*index].is_empty() && !self.true_after_flag.contains(index);
+        let has_meaning = |index: &usize| match &self.args[*index][..] {
+            b"true" => !self.is_switch_value(*index),
+            arg => !arg.is_empty(),
+        };
         let Some(index) = indexes.find(has_meaning) else { return Ok(()) };
 
         let remedy = match &self.args[index][..] {
@@ -208,6 +210,12 @@ impl Parsed {
         };
         let arg = gocompat::quote(&self.args[index]);
         Err(Exit::arguments(format!("unexpected argument {arg}; {remedy}")))
+    }
+
+    /// Returns whether a positional argument is `true` or `false` right after a boolean flag, which
+    /// takes a value only after `=`.
+    pub fn is_switch_value(&self, index: usize) -> bool {
+        self.switch_values.contains(&index)
     }
 
     /// Returns the value of a flag of any type.
@@ -273,9 +281,10 @@ pub fn parse(flags: &[&'static Flag], args: &[OsString]) -> Result<Parsed, Strin
             None => short_flags(&mut parsed, flags, text, &mut args)?,
         }
 
-        let is_followed_by_true = args.as_slice().first().is_some_and(|next| next == "true");
-        if is_followed_by_true && args.len() == remaining {
-            parsed.true_after_flag.push(parsed.args.len());
+        let is_switch = args.len() == remaining && !text.contains('=');
+        let next = args.as_slice().first();
+        if is_switch && next.is_some_and(|next| next == "true" || next == "false") {
+            parsed.switch_values.push(parsed.args.len());
         }
     }
     Ok(parsed)

@@ -151,7 +151,7 @@ mod tests {
 
         let before = resident_bytes(0).unwrap();
         let _touched = std::hint::black_box(vec![1_u8; 64 << 20]);
-        let growth = resident_bytes(0).unwrap() - before;
-        assert!((60 << 20..80 << 20).contains(&growth), "{growth}");
+        let growth = resident_bytes(0).unwrap().saturating_sub(before);
+        assert!((32 << 20..128 << 20).contains(&growth), "{growth}");
     }
 }

@@ -91,6 +91,7 @@ fn surplus_or_unreadable_arguments_are_refused() {
     for (line, cause) in [
         ("put k hello world", r#"unexpected argument "world""#),
         ("get a b c", r#"unexpected argument "c""#),
+        ("del /a --prev-kv true", "would be the range end"),
         ("watch a echo hi", "put -- before a command"),
         ("defrag 127.0.0.1:1", r#"unexpected argument "127.0.0.1:1""#),
         ("endpoint health --cluster false", "--FLAG=false"),

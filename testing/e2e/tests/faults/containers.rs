@@ -298,7 +298,7 @@ fn member_turns_transparent_huge_pages_off() {
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
 
     let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
-    assert!(!status.contains("THP_enabled:\t1"), "{status}");
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

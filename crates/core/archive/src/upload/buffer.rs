@@ -30,7 +30,7 @@ pub(super) struct Buffer {
     base: Point,
     deltas: VecDeque<Arc<TimedDelta>>,
     bytes: usize,
-    max_bytes: usize,
+    pub max_bytes: usize,
 }
 
 impl Buffer {

@@ -245,6 +245,11 @@ impl Uploader {
 
     // ---- Inputs ----
 
+    /// Replaces [`Config::buffer_bytes`] from the next delta on.
+    pub fn resize_buffer(&mut self, bytes: usize) {
+        self.buffer.max_bytes = bytes;
+    }
+
     /// Buffers deltas that a member has applied at `now`. `leader_term` is the term in which it
     /// leads, if any.
     pub fn record_applied(&mut self, now: Now, leader_term: Option<Term>, deltas: Vec<Delta>) {

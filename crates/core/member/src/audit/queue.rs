@@ -10,7 +10,7 @@ const STALL_MS: u64 = 1000;
 pub struct Queue {
     lines: Vec<u8>,
     /// Size of `lines` in bytes from which further ones are dropped, unless they are required.
-    capacity: usize,
+    pub capacity: usize,
     /// Since when the writer has been working on its batch.
     writing_since_ms: Option<u64>,
     /// Whether an attempt to write the current batch has failed.

@@ -1134,7 +1134,7 @@ fn assemble<T>(
         versions: Default::default(),
         ids: IdGenerator::new(member_id, boot.wall_ms),
         backpressure: Backpressure::new(&config.tuning, config.max_unwritten_bytes),
-        resized_memory: None,
+        followed_memory: None,
         proposals: Default::default(),
         reads: ReadIndexQueue::new(),
         forwarder: Forwarder::new(),

@@ -9,6 +9,9 @@ use crate::{Config, Member};
 const MIB: usize = 1 << 20;
 /// Highest limit in bytes. Nothing depends on a difference above it.
 const LIMIT_MAX: u64 = 1 << 40;
+/// How long a lower limit must last before the key index must fit it. A full index raises NOSPACE
+/// in the whole cluster, and reclaim agents and memory balloons lower the limit only briefly.
+const INDEX_GRACE_MS: u64 = 30_000;
 
 /// The sizes in bytes that derive from the memory limit of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +64,16 @@ impl MemoryPlan {
         (self.unwritten() / 2).min(96 * MIB)
     }
 
+    /// Returns the bound for the requests that are being read on the peer port.
+    pub fn peer_bodies(self) -> usize {
+        2 * self.unwritten()
+    }
+
+    /// Returns the bound for the lines that wait for the audit log.
+    pub fn audit_queue(self) -> usize {
+        (self.queue() / 4).min(32 * MIB)
+    }
+
     /// Returns the bounds on what one request may use.
     pub fn request_limits(self) -> store::MemoryLimits {
         store::MemoryLimits { response: self.target() / 2, state: self.target() }
@@ -92,15 +105,22 @@ impl Config {
 impl<T> Member<T> {
     /// Adopts a new memory limit. Queues that exceed their new bounds drain; nothing is dropped.
     pub(crate) fn on_memory_limit(&mut self, plan: MemoryPlan) {
+        let max_index_bytes = self.config.tuning.max_index_bytes.max(plan.index());
         self.config.fit_memory(plan);
+        self.config.tuning.max_index_bytes = max_index_bytes;
+
         self.backpressure.resize(&self.config.tuning, self.config.max_unwritten_bytes);
-        self.resized_memory = Some(plan);
+        self.followed_memory = Some((plan, self.now_ms));
     }
 
-    /// Passes a changed memory limit on to the store, when no apply job has it. It checks each
-    /// time, because a defrag or a database snapshot may bring the earlier sizes back.
+    /// Passes the followed memory limit on to the key index, and to the store when no apply job has
+    /// it. It checks each time, because a defrag or a database snapshot may bring old sizes back.
     pub(crate) fn resize_store(&mut self) {
-        let Some(plan) = self.resized_memory else { return };
+        let Some((plan, since_ms)) = self.followed_memory else { return };
+        if self.now_ms >= since_ms + INDEX_GRACE_MS {
+            self.config.tuning.max_index_bytes = plan.index();
+        }
+
         let Some(store) = self.apply.idle_store_mut() else { return };
 
         if store.set_memory(plan.page_cache(), plan.request_limits()) {

@@ -91,16 +91,16 @@ fn nospace_alarm_is_active_before_error_is_returned() {
 fn bounds_follow_the_memory_limit_in_both_directions() {
     let mut driver = leader(boot(disk(), Tuning::default()));
     driver.runs_flush_jobs = true;
-    for n in 0..2000 {
-        let put = pb::PutRequest { key: format!("{n:01000}").into(), ..Default::default() };
+    for n in 0..200 {
+        let put = pb::PutRequest { key: format!("{n:010000}").into(), ..Default::default() };
         driver.submit("put", Request::Put(put));
         assert!(matches!(driver.take_response("put"), Some(Ok(_))));
     }
 
     // The key index has 2.5 MB, and may take 3/8 of the limit.
-    for (limit, fits) in [(4 << 20, false), (1 << 30, true)] {
+    for (limit, seconds, fits) in [(4 << 20, 20, true), (4 << 20, 31, false), (1 << 30, 20, true)] {
         driver.handle(member::Input::MemoryLimit(member::memory::MemoryPlan { limit }));
-        for _ in 0..200 {
+        for _ in 0..seconds * 1000 / TICK_MS {
             driver.advance(TICK_MS);
         }
 

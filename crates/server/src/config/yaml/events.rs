@@ -39,6 +39,9 @@ pub struct Events<'a> {
     /// Initialized, and boxed because the parser points to itself.
     parser: *mut sys::yaml_parser_t,
     input: PhantomData<&'a [u8]>,
+    /// Number of documents that have begun.
+    documents: usize,
+    has_end_marker: bool,
 }
 
 impl<'a> Events<'a> {
@@ -51,7 +54,12 @@ impl<'a> Events<'a> {
             assert!(sys::yaml_parser_initialize(parser).ok, "failed to allocate a YAML parser");
             sys::yaml_parser_set_input_string(parser, input.as_ptr(), input.len() as u64);
         }
-        Events { parser, input: PhantomData }
+        Events { parser, input: PhantomData, documents: 0, has_end_marker: false }
+    }
+
+    /// Returns whether a line with `---` or `...` has ended the first document.
+    pub fn has_passed_marker(&self) -> bool {
+        self.documents > 1 || self.has_end_marker
     }
 
     /// Returns the next event.
@@ -68,7 +76,11 @@ impl<'a> Events<'a> {
                 if !sys::yaml_parser_parse(self.parser, event.as_mut_ptr()).ok {
                     return Err(self.problem());
                 }
-                let converted = convert(event.assume_init_ref());
+                let parsed: &sys::yaml_event_t = event.assume_init_ref();
+                self.documents += usize::from(parsed.type_ == sys::YAML_DOCUMENT_START_EVENT);
+                self.has_end_marker |= parsed.type_ == sys::YAML_DOCUMENT_END_EVENT
+                    && !parsed.data.document_end.implicit;
+                let converted = convert(parsed);
                 sys::yaml_event_delete(event.as_mut_ptr());
                 converted
             };

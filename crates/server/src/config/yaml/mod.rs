@@ -31,7 +31,7 @@ pub enum Rules {
 #[derive(Debug)]
 pub struct Document {
     pub value: Value,
-    /// Whether another document follows that is not empty. It need not be valid.
+    /// Whether anything follows after a line with `---` or `...`. It need not be valid.
     pub has_more: bool,
 }
 
@@ -44,8 +44,15 @@ pub fn parse(contents: &[u8], rules: Rules) -> Result<Document, String> {
     let mut reader = Reader { events, rules, anchors: BTreeMap::new(), size: 0, deepest: 0 };
 
     let value = reader.node(0)?.unwrap_or_default();
-    let mut rest = std::iter::from_fn(|| reader.node(0).transpose());
-    let has_more = rest.any(|document| document != Ok(Value::Null));
+    let has_more = loop {
+        match reader.node(0) {
+            Ok(None) => break false,
+            Ok(Some(Value::Null)) => {}
+            // Go drops the rest of a file whose first line is indented more than the next.
+            Err(problem) if !reader.events.has_passed_marker() => return Err(problem),
+            Ok(Some(_)) | Err(_) => break true,
+        }
+    };
 
     Ok(Document { value, has_more })
 }
@@ -212,6 +219,16 @@ mod tests {
         let values = json!([false, "no", 8, 9.0, 1000, 31, 1e3, "-inf", "1.2.3", null, "7", "n1"]);
         assert_eq!(read(text), Ok(values));
         assert_eq!(parse(b"010", Rules::Strict).unwrap().value, 10);
+    }
+
+    #[test]
+    fn only_a_marker_ends_the_document_early() {
+        for text in [" name: a\ndata-dir: b\n", "{name: a},\ndata-dir: b}", "---\n a: 1\nb: 2"] {
+            assert!(read(text).unwrap_err().contains("did not find expected"), "{text}");
+        }
+        for text in ["a: 1\n---\nb: [", "a: 1\n...\nb: 2"] {
+            assert!(parse(text.as_bytes(), Rules::Go).unwrap().has_more, "{text}");
+        }
     }
 
     #[test]

@@ -97,6 +97,11 @@ fn open_error(path: &str, e: &io::Error) -> Fatal {
 }
 
 impl AuditLog {
+    /// Fits the queue to a new memory limit.
+    pub fn resize(&self, plan: crate::config::MemoryPlan) {
+        self.state.lock().queue.capacity = plan.audit_queue();
+    }
+
     /// Opens `--audit-log-path` and starts the writer, if that flag is set.
     ///
     /// # Errors
@@ -112,7 +117,7 @@ impl AuditLog {
         tracing::info!(path, "opening the audit log; a pipe blocks until it has a reader");
         let file = AuditFile::open(path.as_ref(), config.audit_rotation()).map_err(failed)?;
 
-        let mut queue = Queue::new((config.memory_plan().queue() / 4).min(32 << 20));
+        let mut queue = Queue::new(config.memory_plan().audit_queue());
         if file.has_torn_tail() {
             queue.push(b"\n", true);
         }
