@@ -434,7 +434,7 @@ fn recover_accepts_separate_wal_dir() {
     assert!(alone.code == Some(1) && alone.out.contains(reason), "{alone:?}");
     let both = utl(&dir, "recover data=log", "");
     assert!(both.code == Some(0) && both.out.starts_with("1, data, "), "{both:?}");
-    assert!(both.err.contains("etcdutl recover data=log --data-dir NEW-DIR "), "{both:?}");
+    assert!(both.err.contains("etcdutl recover 'data=log' --data-dir NEW-DIR "), "{both:?}");
     let shown: Value =
         serde_json::from_str(&utl(&dir, "recover -w json data=log", "").out).expect("invalid JSON");
     let first = &shown["directories"][0];
