@@ -58,11 +58,21 @@ pub struct Repository {
     root: Path,
     volume: Volume,
     connection: Mutex<Connection>,
-    runtime: Runtime,
+    /// `None` only during `drop`.
+    runtime: Option<Runtime>,
     /// Each makes all requests fail once it is set. The first belongs to [`Repository::cancel`].
     cancellations: Vec<Arc<AtomicBool>>,
-    /// The time from which all requests fail, if any.
-    deadline: Option<Instant>,
+    /// How long to wait for one request, including its retries.
+    timeout: Duration,
+}
+
+impl Drop for Repository {
+    /// Waits for writes to local files, but not for a name lookup, which cannot be canceled.
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take_if(|_| self.url.scheme() != "file") {
+            runtime.shutdown_background();
+        }
+    }
 }
 
 impl Repository {
@@ -84,9 +94,9 @@ impl Repository {
             root: Path::from_url_path(url.path()).map_err(|e| failed(&e))?,
             volume: Volume::default(),
             connection: Mutex::new(Connection::new(client)),
-            runtime: runtime.build().map_err(|e| failed(&e))?,
+            runtime: Some(runtime.build().map_err(|e| failed(&e))?),
             cancellations: vec![Arc::default()],
-            deadline: None,
+            timeout: Duration::MAX,
             url,
         })
     }
@@ -97,9 +107,9 @@ impl Repository {
         self
     }
 
-    /// Makes all requests fail once `timeout` has passed from now.
+    /// Makes each request fail after `timeout`, unless an earlier call has set a shorter one.
     pub fn with_timeout(mut self, timeout: Duration) -> Repository {
-        self.deadline = Instant::now().checked_add(timeout);
+        self.timeout = self.timeout.min(timeout);
         self
     }
 
@@ -136,17 +146,26 @@ impl Repository {
         connection.client.clone()
     }
 
+    fn runtime(&self) -> &Runtime {
+        self.runtime.as_ref().expect("only `drop` takes the runtime")
+    }
+
     /// Waits for a request, or until the caller cancels.
     fn wait<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
         let mut request = std::pin::pin!(request);
+        let started = Instant::now();
 
-        self.runtime.block_on(async {
+        self.runtime().block_on(async {
             while !self.is_canceled() {
                 if let Ok(result) = tokio::time::timeout(CANCELLATION_POLL, &mut request).await {
                     return Ok(result);
                 }
-                if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                    return Err(Error::Store(format!("{} did not respond in time", self.url)));
+                if started.elapsed() >= self.timeout {
+                    let timeout = self.timeout;
+                    return Err(Error::Store(format!(
+                        "{} did not respond in {timeout:?}",
+                        self.url
+                    )));
                 }
             }
             Err(Error::Canceled)
@@ -378,7 +397,7 @@ impl Upload<'_> {
 
         let limit = if self.repository.is_canceled() { CLEANUP_TIMEOUT } else { Duration::MAX };
         let aborted = async { tokio::time::timeout(limit, multipart.abort()).await };
-        let _ = self.repository.runtime.block_on(aborted);
+        let _ = self.repository.runtime().block_on(aborted);
     }
 }
 
@@ -430,7 +449,7 @@ impl Download<'_> {
             let range = self.offset..self.offset + len;
             let request = async move { client.get_range(&path, range).await };
 
-            self.requests.push_back((len, self.repository.runtime.spawn(request)));
+            self.requests.push_back((len, self.repository.runtime().spawn(request)));
             self.offset += len;
         }
     }

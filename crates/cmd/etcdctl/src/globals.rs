@@ -549,13 +549,33 @@ fn connection_error(reason: Error) -> Exit {
     Exit::with(2, reason.to_string())
 }
 
+/// Returns `--command-timeout` if the user has set a limit with it.
+pub fn given_timeout(parsed: &Parsed) -> Option<Duration> {
+    let timeout = gocompat::clamp(parsed.nanoseconds("command-timeout"));
+    (parsed.is_set("command-timeout") && !timeout.is_zero()).then_some(timeout)
+}
+
+/// Looks up the SRV records of `domain`. Without a `timeout`, those of `resolv.conf` apply.
+fn discover(
+    domain: String,
+    service: String,
+    timeout: Option<Duration>,
+) -> Result<Vec<client::dns::SrvEndpoint>, Exit> {
+    let timed_out = Exit::error(format!("lookup {domain}: i/o timeout"));
+    let (sender, records) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(Resolver::system().client_endpoints(&domain, &service)));
+
+    let records = records.recv_timeout(timeout.unwrap_or(NO_TIMEOUT)).map_err(|_| timed_out)?;
+    records.map_err(Exit::error)
+}
+
 /// Returns the endpoints discovered through `--discovery-srv`, or `--endpoints` if there are none.
 fn endpoints(parsed: &Parsed) -> Result<Vec<String>, Exit> {
     let domain = parsed.text("discovery-srv");
     let mut found = Vec::new();
     if !domain.is_empty() {
         let service = parsed.text("discovery-srv-name");
-        let records = Resolver::system().client_endpoints(domain, service).map_err(Exit::error)?;
+        let records = discover(domain.to_owned(), service.to_owned(), given_timeout(parsed))?;
         found = records.into_iter().map(|record| record.url).collect();
     }
 

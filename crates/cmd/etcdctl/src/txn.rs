@@ -295,6 +295,7 @@ fn local_usage(program: &'static Program, command: &'static Command) -> String {
 /// Returns the reason if a quoted word is invalid, is not closed, or goes on after its end.
 pub fn words(line: &[u8]) -> Result<Vec<OsString>, &'static str> {
     let mut words = Vec::new();
+    let mut open_quote = None;
     let mut rest = line.trim_ascii_start();
     while let Some(first) = rest.first() {
         let (word, after) = match first {
@@ -309,7 +310,16 @@ pub fn words(line: &[u8]) -> Result<Vec<OsString>, &'static str> {
             }
             _ => {
                 let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-                (rest[..end].to_vec(), &rest[end..])
+                let (word, after) = rest.split_at(end);
+
+                // A shell would read `key="a b"` as one word.
+                let is_unpaired = |quote: &u8| word.iter().filter(|b| *b == quote).count() % 2 == 1;
+                let unpaired = [b'"', b'\''].into_iter().find(is_unpaired);
+                if unpaired.is_some() && unpaired == open_quote {
+                    return Err("a quote begins inside a word; put the whole word in quotes");
+                }
+                open_quote = unpaired.or(open_quote);
+                (word.to_vec(), after)
             }
         };
         if after.first().is_some_and(|byte| !byte.is_ascii_whitespace()) {
@@ -353,6 +363,7 @@ mod tests {
             r#"put k {"a": 1}"#,
             "get a b c",
             "del a b c",
+            r#"put greeting="hello world""#,
             r#"del /share/"old report""#,
             r"del /share/old\ report",
         ] {

@@ -38,11 +38,11 @@ impl BackupUrls {
         flag.section == Section::Backup && (self.has_backup || self.has_restore)
     }
 
-    /// Returns whether the unknown file key `path` sounds like it should protect the backup.
-    pub fn suggests_key(self, path: &str) -> bool {
-        let path = path.to_lowercase();
-        let names_key = ["recipient", "crypt", "key"].iter().any(|word| path.contains(word));
-        self.has_backup && path.starts_with("backup") && names_key
+    /// Returns whether an unknown file key or variable sounds like it should protect the backup.
+    pub fn suggests_key(self, name: &str) -> bool {
+        let name = super::keys::normalize(name);
+        let names_key = ["recipient", "crypt", "keyfile"].iter().any(|word| name.contains(word));
+        self.has_backup && name.starts_with("backup") && names_key
     }
 }
 

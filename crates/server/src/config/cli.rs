@@ -477,6 +477,11 @@ fn check_env(
             return Err(backup_names::near_miss(name, &flag_to_env(flag.name)));
         }
 
+        if urls.suggests_key(name) && !value.is_empty() {
+            let right = "ETCD_BACKUP_RECIPIENTS or ETCD_BACKUP_AUTH_KEY_FILE";
+            return Err(backup_names::near_miss(name, right));
+        }
+
         if *name == "ETCD_VERSION" {
             let record = LogRecord::new(Level::Warn, "cannot set special environment variable");
             logs.push(record.with_str("key", name).with_str("value", value));

@@ -142,7 +142,7 @@ fn find_exact(normal: &str) -> Option<&'static Flag> {
 
 /// Drops case, punctuation and the prefix of a variable, so that `ETCD_DATA_DIR`, `--data-dir` and
 /// `dataDir` are equal.
-fn normalize(key: &str) -> String {
+pub fn normalize(key: &str) -> String {
     let key = key.to_lowercase();
     key.strip_prefix("etcd_").unwrap_or(&key).replace(['-', '_', '.', ' '], "")
 }

@@ -594,6 +594,7 @@ fn near_miss_that_could_expose_or_lose_a_backup_prevents_the_start() {
         from_yaml("near", "backup-url: file:///a\nbackup_retention: 0"),
         loaded("", &[url, ("ETCD_BACKUP_RECIPIENT", "age1")]),
         loaded("", &[url, ("ETCD_BACKUP_AUTH_KEY", "a")]),
+        loaded("", &[url, ("ETCD_BACKUP_AGE_RECIPIENTS", "age1")]),
     ] {
         assert!(refused.failure.unwrap().to_string().contains("is not a setting; rename it to"));
     }

@@ -199,13 +199,13 @@ impl Parsed {
     /// Exits with code 128, naming the first such argument.
     pub fn refuse_args_in(&self, mut indexes: Range<usize>) -> Result<(), Exit> {
         let has_meaning = |index: &usize| match &self.args[*index][..] {
-            b"true" => !self.is_switch_value(*index),
+            b"true" | b"True" => !self.is_switch_value(*index),
             arg => !arg.is_empty(),
         };
         let Some(index) = indexes.find(has_meaning) else { return Ok(()) };
 
         let remedy = match &self.args[index][..] {
-            b"false" => "to turn a flag off, write --FLAG=false",
+            b"false" | b"False" => "to turn a flag off, write --FLAG=false",
             _ => "put a value that has spaces in quotes, and separate a flag's items with commas",
         };
         let arg = gocompat::quote(&self.args[index]);
@@ -239,6 +239,9 @@ impl Parsed {
         }
     }
 }
+
+/// The booleans that scripts write after a switch. Ansible capitalizes them.
+const BOOLEANS: [&str; 4] = ["true", "false", "True", "False"];
 
 const HELP: &Flag = &Flag::switch("help", "").short('h');
 
@@ -283,7 +286,7 @@ pub fn parse(flags: &[&'static Flag], args: &[OsString]) -> Result<Parsed, Strin
 
         let is_switch = args.len() == remaining && !text.contains('=');
         let next = args.as_slice().first();
-        if is_switch && next.is_some_and(|next| next == "true" || next == "false") {
+        if is_switch && next.is_some_and(|next| BOOLEANS.iter().any(|word| next == word)) {
             parsed.switch_values.push(parsed.args.len());
         }
     }

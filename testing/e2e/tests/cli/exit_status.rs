@@ -157,3 +157,19 @@ fn output_waits_for_a_non_blocking_pipe() {
         assert!(child.wait().unwrap().success() && length > value.len(), "{args:?}: {length}");
     }
 }
+
+#[test]
+fn backup_command_gives_up_on_a_silent_store() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", silent.local_addr().unwrap());
+
+    for line in ["--command-timeout=200ms backup list", "backup snapshot --timeout=200ms"] {
+        let mut command = Command::new(our_etcdctl());
+        command.args(line.split(' ')).arg("s3://bucket/path");
+        command.envs([("AWS_ENDPOINT_URL", &*endpoint), ("AWS_ALLOW_HTTP", "true")]);
+        command.envs([("AWS_ACCESS_KEY_ID", "dummy"), ("AWS_SECRET_ACCESS_KEY", "dummy")]);
+
+        let error = text(&process::run(&mut command).stderr);
+        assert!(error.contains("did not respond in"), "{line}: {error}");
+    }
+}

@@ -12,8 +12,6 @@ use std::time::{Duration, Instant};
 
 /// Interval at which `backup snapshot` looks for the snapshot.
 const LIST_INTERVAL: Duration = Duration::from_millis(500);
-/// Time beyond `--timeout` in which `backup snapshot` withdraws its request from the store.
-const CLEANUP_TIME: Duration = Duration::from_secs(2);
 
 pub const SNAPSHOT: Command = Command {
     usage: "snapshot <url> [options]",
@@ -39,8 +37,8 @@ fn snapshot(call: &mut Call) -> Result<(), Exit> {
     crate::globals::apply_environment(call)?;
     let is_json = super::is_json(call)?;
     let timeout = gocompat::clamp(call.parsed.nanoseconds("timeout"));
-    let store = Repository::open(&call.arg(0)).map_err(Exit::error)?;
-    let store = store.with_timeout(timeout.saturating_add(CLEANUP_TIME));
+    let store = super::repository(call).map_err(Exit::error)?;
+    let store = store.with_timeout(timeout.max(LIST_INTERVAL));
     let steps = Steps::cancelable()?;
 
     let before = Inventory::load_snapshots(&store).map_err(Exit::error)?;
@@ -106,7 +104,7 @@ fn wait_for_snapshot(
 fn promote(call: &mut Call) -> Result<(), Exit> {
     crate::globals::apply_environment(call)?;
     let is_json = super::is_json(call)?;
-    let store = Repository::open(&call.arg(0)).map_err(Exit::error)?;
+    let store = super::repository(call).map_err(Exit::error)?;
     let mut inventory = Inventory::load(&store).map_err(Exit::error)?;
 
     let name = call.arg(1);

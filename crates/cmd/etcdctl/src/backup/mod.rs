@@ -119,9 +119,18 @@ fn temp_parent(call: &Call) -> PathBuf {
     }
 }
 
+/// Opens the store that the first argument names. A given `--command-timeout` limits each request.
+fn repository(call: &Call) -> Result<Repository, Error> {
+    let repository = Repository::open(&call.arg(0))?;
+    Ok(match crate::globals::given_timeout(&call.parsed) {
+        Some(timeout) => repository.with_timeout(timeout),
+        None => repository,
+    })
+}
+
 /// Lists the backup at the URL in the first argument.
 fn open(call: &Call, steps: &Steps) -> Result<Backup, Error> {
-    let repository = Repository::open(&call.arg(0))?.with_cancellation(steps.cancellation());
+    let repository = repository(call)?.with_cancellation(steps.cancellation());
     Backup::open(Arc::new(repository), steps)
 }
 
