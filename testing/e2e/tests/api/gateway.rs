@@ -326,6 +326,33 @@ fn broken_body_is_not_executed_as_an_empty_request() {
     });
 }
 
+/// OpenStack's etcd3gw parses each HTTP chunk as one message.
+#[test]
+fn large_watch_response_is_one_http_chunk() {
+    on_both_servers("gateway-chunks", &[], |address| {
+        let put = format!(r#"{{"key":"aw==","value":"{}"}}"#, "AAAA".repeat(20_000));
+        for _ in 0..10 {
+            web::post(address, "/v3/kv/put", &put);
+        }
+
+        let watch = r#"{"create_request":{"key":"aw==","start_revision":1}}"#;
+        let (_, mut body) = web::open(address, "POST", "/v3/watch", &[], watch).into_parts();
+        let mut events = 0;
+        while events < 10 {
+            let mut size = String::new();
+            std::io::BufRead::read_line(&mut body, &mut size).unwrap();
+            let mut chunk = vec![0; usize::from_str_radix(size.trim(), 16).unwrap() + 2];
+            body.read_exact(&mut chunk).unwrap();
+
+            // Go etcd may send the newline after a message as a chunk of its own.
+            if !chunk.trim_ascii().is_empty() {
+                let message: serde_json::Value = serde_json::from_slice(&chunk).unwrap();
+                events += message["result"]["events"].as_array().map_or(0, Vec::len);
+            }
+        }
+    });
+}
+
 #[test]
 fn broken_body_fails_a_stream() {
     let dir = TempDir::new("gateway-broken-stream");

@@ -1,8 +1,9 @@
 //! Converts an in-process gRPC response to HTTP: a JSON object for a unary call, and one line of
 //! JSON per message for a stream.
 //!
-//! A large message is converted one chunk at a time, as the client reads it. A JSON response thus
-//! needs hardly more memory than the gRPC response, and a large range is still read in parts.
+//! A large unary response is converted one chunk at a time, as the client reads it. It thus needs
+//! hardly more memory than the gRPC response, and a large range is still read in parts. A message
+//! of a stream is always one HTTP chunk, because clients such as etcd3gw parse each chunk alone.
 
 use super::encode::JsonEncoder;
 use super::error::{JSON, error_line, error_response, stream_error_response};
@@ -39,6 +40,8 @@ pub(crate) async fn convert(
         source: response.into_body(),
         input: BytesMut::new(),
         encoder: None,
+        line: Vec::new(),
+        line_memory: Reservation::new(owner),
         first: None,
         sent: None,
         is_finished: false,
@@ -76,6 +79,9 @@ struct JsonBody {
     input: BytesMut,
     /// Set while a message is partly converted.
     encoder: Option<JsonEncoder>,
+    /// The converted part of a stream's current message.
+    line: Vec<u8>,
+    line_memory: Reservation,
     /// The chunk for which the headers have waited.
     first: Option<Vec<u8>>,
     /// Completes when the connection has written the previous chunk of the current message.
@@ -89,7 +95,7 @@ impl JsonBody {
         loop {
             let chunk = self.convert_input().map_err(Status::internal)?;
             if !chunk.is_empty() {
-                return Poll::Ready(Ok(Some(chunk)));
+                return self.poll_whole(cx, chunk);
             }
 
             if let Some(status) = self.status.take() {
@@ -105,6 +111,29 @@ impl JsonBody {
                 Err(frame) => self.status = frame.trailers_ref().and_then(Status::from_header_map),
             }
         }
+    }
+
+    /// Returns a converted `part`, or in a stream the whole line once `part` has completed it.
+    fn poll_whole(
+        &mut self,
+        cx: &mut Context<'_>,
+        part: Vec<u8>,
+    ) -> Poll<Result<Option<Vec<u8>>, Status>> {
+        let is_complete = self.encoder.is_none();
+        if !self.is_stream || (is_complete && self.line.is_empty()) {
+            return Poll::Ready(Ok(Some(part)));
+        }
+
+        self.line.extend_from_slice(&part);
+        if is_complete {
+            let _released = self.line_memory.take();
+            return Poll::Ready(Ok(Some(std::mem::take(&mut self.line))));
+        }
+        self.line_memory.hold_response(self.line.len())?;
+
+        // Converting a part takes about a millisecond, so let other connections run.
+        cx.waker().wake_by_ref();
+        Poll::Pending
     }
 
     /// Converts what has arrived of the current or the next message.
@@ -169,7 +198,7 @@ impl StreamingBody for JsonBody {
         let is_last = !matches!(next, Ok(Some(_)));
         let chunk = match next {
             Ok(chunk) => chunk,
-            Err(_) if self.encoder.is_some() => return self.abort(),
+            Err(_) if self.encoder.is_some() && !self.is_stream => return self.abort(),
             Err(err) => Some(error_line(&err).into()),
         };
         self.is_finished = is_last;
