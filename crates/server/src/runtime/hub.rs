@@ -205,14 +205,14 @@ impl Streams {
         caller: Caller,
         name: String,
         owner: Owner,
-        shared: Arc<Shared>,
+        handler: super::handler::Handler,
     ) -> grpc::WatchStream {
         let stream = StreamId(self.next.fetch_add(1, Ordering::Relaxed));
         let (requests, inputs) = mpsc::channel(16);
         let (outputs, responses) = mpsc::channel(STREAM_CHANNEL);
         let taken = Arc::<AtomicUsize>::default();
 
-        let client = Client { caller, name, owner, shared };
+        let client = Client { caller, name, owner, shared: handler.shared.clone(), handler };
         let hub = self.assign_hub();
         let consumed = taken.clone();
         runtime.spawn(async move {
@@ -229,6 +229,7 @@ struct Client {
     owner: Owner,
     caller: Caller,
     shared: Arc<Shared>,
+    handler: super::handler::Handler,
 }
 
 impl Client {
@@ -247,7 +248,7 @@ impl Client {
         if let Caller { token: None, common_name: None, principal: None, .. } = self.caller {
             return Principal::Anonymous;
         }
-        self.shared.auth.authenticate(&self.caller, || self.shared.applied.load_full()).await
+        self.handler.principal(&self.caller).await
     }
 }
 

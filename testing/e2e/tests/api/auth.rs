@@ -780,6 +780,29 @@ async fn use_token_beyond_ttl(side: &ScriptSession, token: &str, start: Instant)
 }
 
 /// Using a simple token refreshes its TTL. Changing the user's password invalidates the token.
+/// After a restore, Patroni presents a token whose index the new history has not reached.
+#[tokio::test]
+async fn token_from_another_history_is_refused_without_waiting_for_its_index() {
+    // The server's request timeout is then 105 s, which is beyond the client's.
+    let dir = TempDir::new("auth-future");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_flags(&[MIN_BCRYPT_COST, "--election-timeout=50000"])
+        .start();
+    let side = ScriptSession::open(&server).await;
+    auth::create_users(&side).await;
+    let _: pb::AuthEnableResponse =
+        side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.unwrap();
+
+    let client = Wire::lazy(&server.client_url(), Duration::from_secs(60));
+    let token = "abcdefghijklmnop.999999";
+    assert_eq!(put(&client, token, "k").await.unwrap_err().code(), Code::Unauthenticated);
+
+    let create = request::create(request::watch("k", "")).encode_to_vec();
+    let mut watch = client.stream(request::WATCH, create.into(), &[("token", token)]);
+    let refused: pb::WatchResponse = watch.next().await.unwrap().unwrap();
+    assert!(refused.cancel_reason.contains("invalid auth token"), "{refused:?}");
+}
+
 #[tokio::test]
 async fn simple_tokens_expire_when_idle_or_on_password_change() {
     oxetcd_e2e::long_test!();

@@ -159,24 +159,36 @@ impl Auth {
 
     /// Authenticates the caller, waiting up to the request timeout for this member to apply the
     /// token's entry.
+    ///
+    /// `catch_up` is a linearizable read. Once it succeeds, a token that is still unknown is from
+    /// another history, such as the one before a restore, and its client must log in again soon.
     pub async fn authenticate(
         &self,
         caller: &Caller,
         applied: impl Fn() -> Arc<Applied>,
+        catch_up: impl Future<Output = Result<(), api::Error>>,
     ) -> Principal {
-        let deadline = Instant::now() + self.timeout;
-        let mut backoff = BACKOFF_MIN;
+        let polling = async {
+            let deadline = Instant::now() + self.timeout;
+            let mut backoff = BACKOFF_MIN;
 
-        while Instant::now() < deadline {
-            if let AuthOutcome::Resolved(principal) = self.try_authenticate(caller, &applied()) {
-                return principal;
+            while Instant::now() < deadline {
+                if let AuthOutcome::Resolved(principal) = self.try_authenticate(caller, &applied())
+                {
+                    return principal;
+                }
+
+                sleep(backoff).await;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
             }
+            self.authenticate_now(caller, &applied())
+        };
 
-            sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+        tokio::select! {
+            biased;
+            principal = polling => principal,
+            Ok(()) = catch_up => self.authenticate_now(caller, &applied()),
         }
-
-        self.authenticate_now(caller, &applied())
     }
 }
 

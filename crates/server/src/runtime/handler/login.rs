@@ -87,7 +87,7 @@ pub async fn verify_locally(handler: &Handler, login: Login) -> Result<Principal
 
 /// Performs a linearizable read, so that this member has applied everything committed before the
 /// call.
-async fn read_barrier(handler: &Handler) -> Result<(), Error> {
+pub async fn read_barrier(handler: &Handler) -> Result<(), Error> {
     let linearize = Request::MemberList(pb::MemberListRequest { linearizable: true });
     handler.call_core(Principal::Member, linearize).await?;
     Ok(())

@@ -119,6 +119,12 @@ impl Handler {
         });
     }
 
+    /// Authenticates the caller. May wait for this member to catch up with the cluster.
+    pub async fn principal(&self, caller: &Caller) -> Principal {
+        let applied = || self.shared.applied.load_full();
+        self.shared.auth.authenticate(caller, applied, login::read_barrier(self)).await
+    }
+
     /// Authenticates the caller and dispatches the request. May wait for this member to apply the
     /// entry that assigned the token.
     fn authenticate_and_dispatch(
@@ -134,8 +140,7 @@ impl Handler {
             AuthOutcome::NotYetApplied => {
                 let this = self.clone();
                 tokio::spawn(async move {
-                    let principal =
-                        this.shared.auth.authenticate(&caller, || this.shared.applied.load_full());
+                    let principal = this.principal(&caller);
                     if let Some(principal) = responder.unless_abandoned(principal).await {
                         this.track_and_dispatch(&caller, responder, principal, request);
                     }
@@ -391,10 +396,8 @@ impl grpc::MemberApi for Handler {
     }
 
     fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Principal> {
-        let shared = self.shared.clone();
-        Box::pin(
-            async move { shared.auth.authenticate(&caller, || shared.applied.load_full()).await },
-        )
+        let this = self.clone();
+        Box::pin(async move { this.principal(&caller).await })
     }
 
     fn write_revoked(&self, principal: Principal, key: Bytes) -> BoxFuture<'static, api::Error> {
@@ -427,13 +430,7 @@ impl grpc::MemberApi for Handler {
     }
 
     fn watch(&self, caller: Caller, client: String, owner: grpc::Owner) -> WatchStream {
-        self.streams.open(
-            &tokio::runtime::Handle::current(),
-            caller,
-            client,
-            owner,
-            self.shared.clone(),
-        )
+        self.streams.open(&tokio::runtime::Handle::current(), caller, client, owner, self.clone())
     }
 
     fn leader_known(&self) -> watch::Receiver<bool> {
