@@ -105,9 +105,11 @@ impl<T> ReadIndexQueue<T> {
         self.confirmed.push((index, reads));
     }
 
-    /// Returns the reads that wait only for their read index to be applied.
-    pub fn confirmed(&self) -> impl Iterator<Item = &PendingRead<T>> {
-        self.confirmed.iter().flat_map(|(_, reads)| reads)
+    /// Returns the reads of all stages.
+    pub fn iter(&self) -> impl Iterator<Item = &PendingRead<T>> {
+        let inflight = self.inflight.iter().flat_map(|batch| &batch.reads);
+        let confirmed = self.confirmed.iter().flat_map(|(_, reads)| reads);
+        self.waiting.iter().chain(inflight).chain(confirmed)
     }
 
     /// Removes the confirmed reads whose index is at most `applied`, or that `skips_apply` selects.

@@ -110,8 +110,9 @@ impl<T> Leases<T> {
         self.lessor = load_lessor(applied, checkpoint_ms);
     }
 
-    /// Restarts the timer of a lease whose keepalive has to wait for apply, so that a slow entry
-    /// does not make the lease expire although its client renewed it in time.
+    /// Restarts the timer of a lease whose keepalive waits for a quorum or for apply, so that the
+    /// lease does not expire although its client renewed it in time. The client learns nothing yet,
+    /// and the wait ends after the request timeout.
     fn extend_while_waiting(
         &mut self,
         now_ms: u64,
@@ -178,6 +179,9 @@ impl<T> Member<T> {
             return Ok(());
         }
 
+        if let Request::LeaseKeepAlive(r) = &request {
+            self.leases.extend_while_waiting(self.now_ms, principal, LeaseId(r.id), &self.applied);
+        }
         self.read(responder, principal, request)
     }
 
@@ -303,7 +307,7 @@ impl<T> Member<T> {
             return;
         }
 
-        for read in self.reads.confirmed() {
+        for read in self.reads.iter() {
             if let Request::LeaseKeepAlive(r) = &read.request {
                 self.leases.extend_while_waiting(
                     self.now_ms,

@@ -65,6 +65,30 @@ fn paused_member_reads_keepalives_before_it_expires_leases() {
     assert!(applied.lease(LeaseId(8)).is_none(), "a lease without keepalives must expire");
 }
 
+#[test]
+fn keep_alive_that_waits_for_a_quorum_delays_the_expiry() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    for id in [7, 8] {
+        let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 2, id });
+        assert!(cluster.call(leader, grant).is_ok());
+    }
+    cluster.advance(1900);
+
+    // The followers are silent for less than an election timeout, in which both leases run out.
+    cluster.isolated.insert(leader);
+    let renewal = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 });
+    let renewal = cluster.submit(leader, renewal);
+    cluster.advance(700);
+    assert!(!cluster.responses.contains_key(&renewal), "no quorum has confirmed the leader");
+
+    cluster.isolated.clear();
+    cluster.advance(1000);
+    let renewed = cluster.responses.remove(&renewal);
+    assert!(matches!(&renewed, Some(Ok(Response::LeaseKeepAlive(r))) if r.ttl == 2), "{renewed:?}");
+    assert!(cluster.node(leader).member.applied().lease(LeaseId(8)).is_none());
+}
+
 /// A keepalive for a lease that has just expired waits for the revocation. If the leader is deposed
 /// first, its successor restarts the TTL, so the keepalive must be forwarded. Found by simulation
 /// scenario t19, seed 1.
