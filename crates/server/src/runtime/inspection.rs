@@ -65,6 +65,7 @@ impl<T: Clone> Cached<T> {
 pub struct Inspector {
     clock: Clock,
     event_log: Mutex<EventLog>,
+    backup_url: String,
     /// Why the latest backup task failed, unless the backup has recovered since.
     backup_error: Mutex<Option<String>>,
     probes: Cached<Vec<PeerLink>>,
@@ -75,10 +76,11 @@ pub struct Inspector {
 }
 
 impl Inspector {
-    pub fn new(clock: Clock) -> Inspector {
+    pub fn new(clock: Clock, backup_url: String) -> Inspector {
         Inspector {
             clock,
             event_log: Mutex::default(),
+            backup_url,
             backup_error: Mutex::default(),
             probes: Cached::default(),
             for_peers: Cached::default(),
@@ -138,7 +140,8 @@ pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
         link.outage = event_log.outage(now_ms, MemberId(link.member_id));
     }
 
-    Inspection { events: event_log.events(now_ms), peers, backup_error, details }
+    let backup_url = inspector.backup_url.clone();
+    Inspection { events: event_log.events(now_ms), peers, backup_error, details, backup_url }
 }
 
 /// Inspects member `id` through its peer port.

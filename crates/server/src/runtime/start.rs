@@ -344,7 +344,7 @@ fn shared_state(
         peer_status: Mutex::new(member.peer_status()),
         backup: Mutex::default(),
         is_peer_port_open: security::peer_port_exposure(config).is_some(),
-        inspector: super::inspection::Inspector::new(clock),
+        inspector: super::inspection::Inspector::new(clock, config.backup_url.clone()),
         usage: Arc::default(),
         features: config.feature_gates.all().collect(),
         limits: Limits {

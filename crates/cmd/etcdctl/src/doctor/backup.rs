@@ -99,14 +99,18 @@ fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding>
     let error = error.filter(|error| !error.is_empty());
     let tolerated_s = if error.is_some() { FAILING_S } else { healthy_age_s(source) + WARNING_S };
 
+    let url = source.inspection.as_ref().map(|inspection| inspection.backup_url.as_str());
+    let url = shell_quoted(url.filter(|url| !url.is_empty()).unwrap_or("BACKUP-URL"));
+
     let state = diagnostics.backup()?;
     let effect = match state {
         BackupState::Conflict => {
             let problem =
                 "another cluster uses the same backup URL, so a restore would not find this one";
-            let remedy = "compare the timelines with etcdctl backup list BACKUP-URL; then run \
-                          etcdctl backup promote BACKUP-URL TIMELINE, or give this cluster its own \
-                          --backup-url";
+            let remedy = &format!(
+                "compare the timelines with etcdctl backup list {url}; then run etcdctl backup \
+                 promote {url} TIMELINE, or give this cluster its own --backup-url"
+            );
             return Some(cluster_finding(Critical, "backup", problem, remedy));
         }
         BackupState::Missing => "no restore point is known".to_owned(),
@@ -120,8 +124,10 @@ fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding>
 
     let lacks_leader = source.metric("etcd_server_has_leader") == Some(0.0);
     if lacks_leader && diagnostics.leader().is_none() {
-        let remedy = "restore the quorum first, because only a leader uploads and checks the backup; \
-                      to see what can be restored, run: etcdctl backup list BACKUP-URL";
+        let remedy = &format!(
+            "restore the quorum first, because only a leader uploads and checks the backup; to see \
+             what can be restored, run: etcdctl backup list {url}"
+        );
         return Some(cluster_finding(Note, "backup", effect, remedy));
     }
 

@@ -414,6 +414,9 @@ pub struct Inspection {
     pub backup_error: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "4")]
     pub details: ::core::option::Option<InspectionDetails>,
+    /// The member's --backup-url, which never holds credentials.
+    #[prost(string, tag = "5")]
+    pub backup_url: ::prost::alloc::string::String,
 }
 impl ::prost::Name for Inspection {
     const NAME: &'static str = "Inspection";
