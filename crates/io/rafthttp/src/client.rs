@@ -29,9 +29,9 @@ use tokio::time::timeout;
 /// Maximum size in bytes of a lease response, which may list many keys (Go etcd's
 /// `maxLeaseHTTPResponseSize`).
 const LEASE_RESPONSE_MAX: usize = 100 << 20;
-/// Maximum number of idle connections kept for reuse (`MaxIdleConnsPerHost` of Go etcd's peer
-/// transport).
-const IDLE_MAX: usize = 1024;
+/// Maximum number of idle connections kept for reuse. They count against the file descriptors that
+/// a member reserves for itself.
+const IDLE_MAX: usize = 64;
 /// Maximum size in bytes of a member list response.
 const MEMBERS_MAX: usize = 16 << 20;
 

@@ -40,7 +40,7 @@ pub(crate) const PROMOTE: &str = "/members/promote/";
 /// hash requests.
 const REQUEST_MAX: usize = 64 << 10;
 /// How long a lease request waits for committed entries to be applied (Go etcd's `applyTimeout`).
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PROTOBUF: HeaderValue = HeaderValue::from_static("application/protobuf");
@@ -168,10 +168,10 @@ impl RequestHandler {
         Ok(lease_response(body))
     }
 
-    async fn lease_request<T>(
+    pub(crate) async fn lease_request<T, E>(
         &mut self,
         request: Request<Incoming>,
-        decode: impl FnOnce(Bytes) -> Result<T, wire::DecodeError>,
+        decode: impl FnOnce(Bytes) -> Result<T, E>,
     ) -> Result<Result<T, PeerResponse>, AbortConnection> {
         if request.method() != Method::POST {
             return Ok(Err(not_allowed(None)));

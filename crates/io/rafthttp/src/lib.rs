@@ -69,6 +69,7 @@ mod pipeline;
 mod probe;
 mod reader;
 mod receive;
+mod renewals;
 mod secure;
 mod serve;
 mod snapshot;
@@ -88,6 +89,7 @@ pub use local::{
     DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember,
     MemberInfo, PeerIdentity, ReplyReceiver,
 };
+pub use renewals::{RENEWALS_MAX, renew_leases};
 pub use secure::{PeerConnector, TlsAcceptor};
 pub use startup::StartupServer;
 pub use transport::{Config, Timeouts, Transport};

@@ -226,6 +226,7 @@ impl RequestHandler {
             DATABASE => self.database(request).await,
             INSPECTION => self.inspection(&request).await,
             "/leases" => return self.lease_renewal(request).await,
+            crate::renewals::PATH => return self.renewals(request).await,
             "/leases/internal" => return self.lease_lookup(request).await,
             "/downgrade/enabled" => self.downgrade_enabled(&request).await,
             "/version" => self.version(&request),

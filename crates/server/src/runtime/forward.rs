@@ -1,8 +1,9 @@
 //! Sends the member's requests to other members' peer ports: attempts to forward a client request
 //! to the leader, and queries of versions and statuses. The member decides on retries and
-//! limits.
+//! deadlines.
 
 use super::inbox::Inbox;
+use super::renewals::Renewals;
 use super::shared::Shared;
 use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
@@ -13,8 +14,14 @@ use rafthttp::{Connector, MemberInfo, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
+
+/// Number of connections for single requests that the member's reserved file descriptors cover.
+const RESERVED_CONNECTIONS: usize = 48;
+/// How long a request waits for a reserved connection before it opens another. A burst on a fast
+/// network passes in this time, and would otherwise open thousands of connections.
+const RESERVED_WAIT: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 enum Job {
@@ -42,21 +49,15 @@ impl Forwarder {
         connector: Arc<dyn Connector>,
         inbox: Inbox,
     ) -> Result<Forwarder, Fatal> {
-        let (jobs, mut queue) = mpsc::unbounded_channel::<Job>();
+        let (jobs, queue) = mpsc::unbounded_channel::<Job>();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|e| Fatal::Io(format!("cannot start the forwarder: {e}")))?;
-        let client = new_client(connector);
+        let reserved = Arc::new(Semaphore::new(RESERVED_CONNECTIONS));
+        let sender = Sender { shared, client: new_client(connector), inbox, reserved };
 
-        spawn("forwarder", move || {
-            runtime.block_on(async move {
-                while let Some(job) = queue.recv().await {
-                    tokio::spawn(run_job(job, shared.clone(), client.clone(), inbox.clone()));
-                }
-            });
-        })?;
-
+        spawn("forwarder", move || runtime.block_on(sender.run(queue)))?;
         Ok(Forwarder { jobs })
     }
 
@@ -175,37 +176,103 @@ async fn statuses(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Pe
     statuses.collect()
 }
 
-async fn run_job(job: Job, shared: Arc<Shared>, client: PeerClient, inbox: Inbox) {
-    let input = match job {
-        Job::Leader(attempt) => {
-            let result = forward(&shared, client, &attempt).await;
-            Input::Forwarded { id: attempt.id, result }
-        }
-        Job::Statuses => Input::Statuses(statuses(&shared, &client).await),
-        Job::Versions => Input::Versions(versions(&shared, &client).await),
-    };
-
-    // Sending fails only if the member has stopped, in which case it no longer needs the result.
-    let _ = inbox.send(input.into());
+/// What the tasks of the forwarding thread share.
+#[derive(Clone)]
+pub struct Sender {
+    pub shared: Arc<Shared>,
+    pub client: PeerClient,
+    inbox: Inbox,
+    reserved: Arc<Semaphore>,
 }
 
-/// Tries each peer URL of the leader. Returns `None` if none of them serves the request.
-async fn forward(shared: &Shared, client: PeerClient, attempt: &ForwardAttempt) -> Option<Outcome> {
-    let client = client.with_timeout(Duration::from_millis(attempt.timeout_ms));
-    let members = shared.applied.load().members();
-    let leader = members.into_iter().find(|member| MemberId(member.id) == attempt.leader)?;
-    let urls = Url::parse_list(leader.peer_ur_ls.iter().map(String::as_str)).ok()?;
+impl Sender {
+    async fn run(self, mut jobs: mpsc::UnboundedReceiver<Job>) {
+        let mut renewals: Option<Renewals> = None;
 
-    for url in urls {
-        match forward_once(shared, &client, &url, &attempt.principal, &attempt.request).await {
-            Ok(response) => return Some(Ok(response)),
-            Err(PeerError::Rejected(e)) => return Some(Err(e)),
-            Err(PeerError::Failed(error)) => {
-                tracing::debug!(error, "failed to forward request to the leader; retrying");
+        while let Some(job) = jobs.recv().await {
+            let this = self.clone();
+            match job {
+                Job::Leader(attempt) if let Request::LeaseKeepAlive(r) = attempt.request => {
+                    // Each leader has its own batches, so that a dead one does not delay the next.
+                    renewals.take_if(|queue| queue.leader != attempt.leader);
+                    renewals
+                        .get_or_insert_with(|| Renewals::start(this, attempt.leader))
+                        .push(*attempt, LeaseId(r.id));
+                }
+                Job::Leader(attempt) => {
+                    tokio::spawn(this.forward(*attempt));
+                }
+                Job::Statuses => {
+                    tokio::spawn(async move {
+                        this.send(Input::Statuses(statuses(&this.shared, &this.client).await));
+                    });
+                }
+                Job::Versions => {
+                    tokio::spawn(async move {
+                        this.send(Input::Versions(versions(&this.shared, &this.client).await));
+                    });
+                }
             }
         }
     }
-    None
+
+    fn send(&self, input: Input<super::responder::Responder>) {
+        // Sending fails only if the member has stopped, in which case it no longer needs the input.
+        let _ = self.inbox.send(input.into());
+    }
+
+    /// Passes the result of an attempt to the member. `None` means that no leader has served it.
+    pub fn report(&self, attempt: &ForwardAttempt, result: Option<Outcome>) {
+        self.send(Input::Forwarded { id: attempt.id, result });
+    }
+
+    /// Returns the peer URLs of a member, or none if it is unknown.
+    pub fn peer_urls(&self, id: MemberId) -> Vec<Url> {
+        let members = self.shared.applied.load().members();
+        let urls = members.iter().filter(|member| member.id == id.0).flat_map(|m| &m.peer_ur_ls);
+        Url::parse_list(urls.map(String::as_str)).unwrap_or_default()
+    }
+
+    /// Sends one request on its own connection, and reports the result.
+    pub async fn forward(self, attempt: ForwardAttempt) {
+        let timeout = Duration::from_millis(attempt.timeout_ms);
+        let result = match tokio::time::timeout(timeout, self.descriptor()).await {
+            Ok(_descriptor) => self.try_each_url(&attempt, timeout).await,
+            Err(_) => None,
+        };
+        self.report(&attempt, result);
+    }
+
+    /// Waits for a reserved file descriptor, or for one that no client needs at the moment.
+    async fn descriptor(&self) -> Option<OwnedSemaphorePermit> {
+        let spare = async {
+            tokio::time::sleep(RESERVED_WAIT).await;
+            self.shared.spare_descriptors.get()?.clone().acquire_owned().await.ok()
+        };
+
+        tokio::select! {
+            biased;
+            permit = self.reserved.clone().acquire_owned() => permit.ok(),
+            Some(permit) = spare => Some(permit),
+        }
+    }
+
+    /// Tries each peer URL of the leader. Returns `None` if none of them serves the request.
+    async fn try_each_url(&self, attempt: &ForwardAttempt, timeout: Duration) -> Option<Outcome> {
+        let client = self.client.with_timeout(timeout);
+        let ForwardAttempt { principal, request, .. } = attempt;
+
+        for url in self.peer_urls(attempt.leader) {
+            match forward_once(&self.shared, &client, &url, principal, request).await {
+                Ok(response) => return Some(Ok(response)),
+                Err(PeerError::Rejected(e)) => return Some(Err(e)),
+                Err(PeerError::Failed(error)) => {
+                    tracing::debug!(error, "failed to forward request to the leader; retrying");
+                }
+            }
+        }
+        None
+    }
 }
 
 async fn forward_once(

@@ -40,6 +40,7 @@ mod parallelism;
 mod peers;
 mod pending_io;
 pub mod readers;
+mod renewals;
 mod repair;
 pub mod reply_batcher;
 mod responder;

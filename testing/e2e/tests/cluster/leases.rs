@@ -188,6 +188,41 @@ async fn a_follower_queues_a_burst_of_keepalives() {
     }
 }
 
+/// With a round trip of 400 ms, 128 requests at a time would need 10 s for these keepalives, which
+/// is beyond the request timeout.
+async fn check_keepalives_at_a_distant_follower(leader: PathBuf) {
+    const PER_STREAM: usize = 500;
+    let dir = TempDir::for_cluster("distant-keepalives");
+    let (cluster, proxies) =
+        TestCluster::bootstrap_behind_proxies(&[leader, oxetcd_binary()], dir.path(), &[], |_| {
+            Duration::ZERO
+        });
+    cluster.ensure_leader(0).await;
+    let client = cluster.retrying(1);
+    let request = pb::LeaseKeepAliveRequest { id: grant(&client, 600, "k").await };
+    proxies[0].set_delay(|_| Duration::from_millis(200));
+
+    let mut streams =
+        [(); 6].map(|()| client.stream(request::KEEP_ALIVE, request.encode_to_vec().into(), &[]));
+    for stream in &mut streams {
+        (1..PER_STREAM).for_each(|_| stream.send(&request));
+    }
+    for stream in &mut streams {
+        for _ in 0..PER_STREAM {
+            let response: Option<pb::LeaseKeepAliveResponse> = stream.next().await.unwrap();
+            assert_eq!(response.unwrap().ttl, 600);
+        }
+    }
+}
+
+#[tokio::test]
+async fn distant_follower_forwards_thousands_of_keepalives_in_time() {
+    oxetcd_e2e::long_test!();
+    for leader in [oxetcd_binary()].into_iter().chain(go_etcd("3.7")) {
+        check_keepalives_at_a_distant_follower(leader).await;
+    }
+}
+
 async fn check_leases_with_go(version: &str) {
     let Some(go) = go_etcd(version) else { return };
     check_leases([oxetcd_binary(), go.clone(), oxetcd_binary()]).await;

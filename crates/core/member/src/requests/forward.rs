@@ -8,13 +8,10 @@ use api::MemberId;
 use std::collections::{BTreeMap, VecDeque};
 use store::Applied;
 
-/// Maximum number of requests that wait to be forwarded; more fail with `too many requests`. It
+/// Maximum number of requests that are being forwarded; more fail with `too many requests`. It
 /// equals the capacity of the runtime's inbox, so that a follower accepts every burst of keepalives
 /// that the leader would accept.
 const WAITING_MAX: usize = 65_536;
-/// Maximum number of requests that are being forwarded to the leader at once. It is limited because
-/// each uses its own connection, and a client may renew thousands of leases at once.
-const MAX_CONCURRENT: usize = 128;
 /// Delay between two attempts to forward the same request.
 const RETRY_INTERVAL_MS: u64 = 50;
 /// Timeout of one attempt to forward a request to the leader. It is well below the request timeout,
@@ -47,7 +44,7 @@ pub struct PendingForward<T> {
 pub struct Forwarder<T> {
     /// Requests that have arrived since the last poll.
     new: Vec<PendingForward<T>>,
-    /// Requests that wait for a leader or for a free connection.
+    /// Requests that wait for a leader.
     ready: VecDeque<PendingForward<T>>,
     /// Requests whose last attempt failed, each with the time of its retry.
     backoff: VecDeque<(u64, PendingForward<T>)>,
@@ -92,7 +89,7 @@ impl<T> Forwarder<T> {
             // Never forward a forwarded request, because two members could pass it back and forth.
             let error = if forward.responder.is_forwarded() {
                 api::Error::NotLeader
-            } else if self.ready.len() + self.backoff.len() >= WAITING_MAX {
+            } else if self.ready.len() + self.backoff.len() + self.inflight.len() >= WAITING_MAX {
                 api::Error::RequestTooManyRequests
             } else {
                 self.ready.push_back(forward);
@@ -101,9 +98,8 @@ impl<T> Forwarder<T> {
             out.push(Output::Reply { responder: forward.responder, result: Err(error) });
         }
 
-        // Start as many attempts as are allowed at once.
+        // Start an attempt for each request. The runtime batches them, or opens connections.
         while leader != MemberId::NONE
-            && self.inflight.len() < MAX_CONCURRENT
             && let Some(forward) = self.ready.pop_front()
         {
             let timeout_ms = match forward.request {
