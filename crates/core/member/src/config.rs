@@ -84,11 +84,6 @@ pub struct Tuning {
     pub downgrade_check_ms: u64,
     /// Number of unflushed entries that triggers a backend flush.
     pub flush_entries: Option<u64>,
-    /// Maximum burst of extra backend flushes that start as soon as the member has applied its
-    /// whole log; 0 disables them. The allowance refills by one per [`Config::flush_interval_ms`].
-    /// Occasional writes therefore reach the backend file promptly, as with Go etcd's 100 ms
-    /// commits, while sustained writes are batched until they pause.
-    pub idle_flushes: u64,
     /// Defragments the backend at startup if that frees at least this many bytes.
     pub defrag_threshold_bytes: Option<u64>,
     /// Discard v2 keys, users and roles instead of refusing a directory or a leader's snapshot that
@@ -175,7 +170,6 @@ impl Default for Tuning {
             fast_lease_keep_alive: true,
             downgrade_check_ms: 5000,
             flush_entries: None,
-            idle_flushes: 0,
             defrag_threshold_bytes: None,
             drop_v2_data: false,
             // Deleting this many keys takes about 20 ms.

@@ -124,7 +124,7 @@ impl<T> Member<T> {
         }
 
         let due_ms = self.compaction_due_ms().min(self.forwarder.next_retry_ms());
-        self.next_tick_ms.min(due_ms).max(self.now_ms)
+        self.next_tick_ms.min(due_ms).min(self.flush_due_ms()).max(self.now_ms)
     }
 
     /// Returns whether work remains for another step: expired leases, a raft `Ready`, committed

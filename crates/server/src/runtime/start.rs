@@ -45,13 +45,9 @@ use tracing::{info, warn};
 /// Maximum number of requests queued for the core thread. Further requests fail with
 /// `too many requests`.
 const INBOX_MAX: usize = 65_536;
-/// Default maximum time before a change is flushed to the backend. The WAL keeps it durable until
-/// then.
-const FLUSH_INTERVAL_MS: u64 = 5_000;
-/// Default for [`Tuning::idle_flushes`], the number of backend flushes that an idle member may
-/// start ahead of schedule. It is enough to flush promptly the entries written at startup and a few
-/// client writes, such as those of a short script.
-const IDLE_FLUSHES: u64 = 16;
+/// Default time between backend flushes, as in Go etcd. The WAL keeps a change durable until then,
+/// but some tools restore from a copy of the backend alone.
+const FLUSH_INTERVAL_MS: u64 = 100;
 /// Database size in bytes from which an index checkpoint is kept. A smaller database is read, and
 /// thereby checked, in a fraction of a second.
 const CHECKPOINT_MIN_DB_BYTES: u64 = 64 << 20;
@@ -806,8 +802,6 @@ fn member_config(config: &Config) -> Result<member::Config, Fatal> {
 fn tuning(config: &Config) -> Tuning {
     let memory = config.memory_plan();
     let megabytes = config.bootstrap_defrag_threshold_megabytes;
-    let default_batching =
-        config.backend_batch_interval.is_zero() && config.backend_batch_limit <= 0;
     // Go etcd's periodic checks report a mismatch with the CORRUPT alarm, and need the member to
     // keep running for that. An operator who has enabled them keeps that behavior.
     let has_go_checks =
@@ -819,7 +813,6 @@ fn tuning(config: &Config) -> Tuning {
         pipelines_alone: Parallelism::within(memory).pipelines_alone,
         joins_by_itself: join::is_automatic(config),
         scrub_interval_ms: Some(millis(config.scrub_interval)).filter(|ms| *ms > 0),
-        idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
         fast_lease_keep_alive: config.enabled(Gate::FastLeaseKeepAlive),
         downgrade_check_ms: millis(config.downgrade_check_time),
         flush_entries: u64::try_from(config.backend_batch_limit)
@@ -891,10 +884,7 @@ mod tests {
     #[test]
     fn boot_config_follows_settings() {
         let default = booted("");
-        assert_eq!(
-            default.member.tuning,
-            Tuning { idle_flushes: IDLE_FLUSHES, max_index_bytes: 6 << 30, ..Tuning::default() }
-        );
+        assert_eq!(default.member.tuning, Tuning { max_index_bytes: 6 << 30, ..Tuning::default() });
         assert_eq!((default.member.flush_interval_ms, default.wal_dir), (FLUSH_INTERVAL_MS, None));
 
         let boot = booted(

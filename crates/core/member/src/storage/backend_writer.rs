@@ -15,10 +15,6 @@ use store::{Defragment, Store};
 /// [`Config::flush_bytes`].
 const DELETION_FLUSH_FACTOR: usize = 4;
 
-/// Minimum time without writes that counts as a pause, in milliseconds. The last writes are then
-/// flushed, because some tools restore from a copy of the backend alone.
-const WRITE_PAUSE_MS: u64 = 1200;
-
 /// Delay before retrying a write that failed because the disk is full, in milliseconds.
 pub const DISK_FULL_RETRY_MS: u64 = 1000;
 
@@ -70,13 +66,6 @@ pub struct BackendWriter<T> {
     /// Index of the last entry covered by a finished or running flush.
     frozen_index: LogIndex,
     last_flush_ms: u64,
-    /// Time at which the token bucket that limits `Tuning::idle_flushes` will be full again, in
-    /// milliseconds. Each flush moves it one flush interval later.
-    idle_refilled_ms: u64,
-    /// The applied index, and when it last changed.
-    last_write: (LogIndex, u64),
-    /// When writes count as paused unless another one comes.
-    pause_at_ms: u64,
     /// Earliest time to retry, if the last flush failed because the disk is full.
     retry_at_ms: Option<u64>,
 }
@@ -90,9 +79,6 @@ impl<T> BackendWriter<T> {
             defragment: None,
             frozen_index: LogIndex(0),
             last_flush_ms: now_ms,
-            idle_refilled_ms: now_ms,
-            last_write: (LogIndex(0), now_ms),
-            pause_at_ms: now_ms,
             retry_at_ms: None,
         }
     }
@@ -240,44 +226,17 @@ impl<T> BackendWriter<T> {
             return true;
         }
 
-        let is_overdue = now_ms >= self.last_flush_ms + config.flush_interval_ms;
+        let is_overdue = now_ms >= self.overdue_ms(config);
         let entries = store.consistent_index().ahead_of(self.frozen_index);
         let has_too_many_entries = config.tuning.flush_entries.is_some_and(|max| entries >= max);
 
         store.is_dirty() && (is_overdue || has_too_many_entries)
     }
 
-    /// Notes that the member has applied the entries up to `index`.
-    pub fn observe_applied(&mut self, now_ms: u64, index: LogIndex) {
-        let (last_index, last_ms) = self.last_write;
-        if index == last_index {
-            return;
-        }
-
-        // The gaps between slow, regular writes are no pauses. A flush for each would take more
-        // syncs than Go etcd needs.
-        let gap_ms = now_ms - last_ms;
-        self.pause_at_ms = now_ms + WRITE_PAUSE_MS.max(gap_ms + gap_ms / 2);
-        self.last_write = (index, now_ms);
-    }
-
-    /// Returns whether a member that has applied its whole log should flush early, because writes
-    /// have paused or the `Tuning::idle_flushes` allowance is not used up.
-    pub fn is_idle_flush_due(&self, now_ms: u64, config: &Config) -> bool {
-        let has_allowance = self.refill_after_flush_ms(now_ms, config) <= burst_ms(config);
-        config.tuning.idle_flushes > 0 && (has_allowance || now_ms >= self.pause_at_ms)
-    }
-
-    /// Takes a flush that is starting from the allowance, whatever its cause. Steady writes
-    /// therefore take only one flush per interval.
-    pub fn use_allowance(&mut self, now_ms: u64, config: &Config) {
-        let refill_ms = self.refill_after_flush_ms(now_ms, config).min(burst_ms(config));
-        self.idle_refilled_ms = now_ms.saturating_add(refill_ms);
-    }
-
-    /// Returns how long the allowance would take to refill after one more flush.
-    fn refill_after_flush_ms(&self, now_ms: u64, config: &Config) -> u64 {
-        self.idle_refilled_ms.saturating_sub(now_ms).saturating_add(config.flush_interval_ms)
+    /// Returns the time from which unflushed changes are too old. The interval counts from the end
+    /// of the last flush, so a disk that cannot keep up still has pauses for the WAL.
+    pub fn overdue_ms(&self, config: &Config) -> u64 {
+        self.last_flush_ms.saturating_add(config.flush_interval_ms)
     }
 
     /// Returns the index of the last entry that a finished or running flush covers.
@@ -316,9 +275,4 @@ impl<T> BackendWriter<T> {
 
         self.queued.db_snapshots.append(&mut self.serving.db_snapshots);
     }
-}
-
-/// Returns how long an exhausted allowance for idle flushes takes to refill.
-fn burst_ms(config: &Config) -> u64 {
-    config.flush_interval_ms.saturating_mul(config.tuning.idle_flushes)
 }

@@ -28,7 +28,6 @@ const DEFRAGMENT_STEP_FACTOR: usize = 4;
 impl<T> Member<T> {
     /// Starts the most urgent job for the flush thread, unless that thread or the store is busy.
     pub(crate) fn maybe_start_job(&mut self) {
-        self.writer.observe_applied(self.now_ms, self.applied.index());
         let Some(store) = self.apply.idle_store() else { return };
 
         // An unpipelined member first waits for queued WAL tasks, so that the flush includes the
@@ -45,11 +44,7 @@ impl<T> Member<T> {
             return self.writer.start(job, &mut self.out);
         }
 
-        let mut wants_flush = self.is_flush_due(store);
-        if !wants_flush && store.is_dirty() && self.applied.index() >= self.raft.last_index() {
-            wants_flush = self.writer.is_idle_flush_due(self.now_ms, &self.config);
-        }
-        if !wants_flush {
+        if !self.is_flush_due(store) {
             return self.start_upkeep();
         }
 
@@ -68,6 +63,13 @@ impl<T> Member<T> {
              space"
         );
         self.fail_flush_waiters(&api::Error::Other(text.into()));
+    }
+
+    /// Returns the future time at which the applied changes become too old, or else `u64::MAX`.
+    pub(crate) fn flush_due_ms(&self) -> u64 {
+        let due_ms = self.writer.overdue_ms(&self.config);
+        let is_dirty = self.apply.idle_store().is_some_and(Store::is_dirty);
+        if is_dirty && due_ms > self.now_ms { due_ms } else { u64::MAX }
     }
 
     fn is_flush_due(&self, store: &Store) -> bool {
@@ -91,9 +93,6 @@ impl<T> Member<T> {
 
         let sweep = self.compaction.begin_sweep(self.now_ms, &self.config, store);
         let changes = store.freeze_and_sweep(sweep);
-        if changes.is_some() {
-            self.writer.use_allowance(self.now_ms, &self.config);
-        }
 
         if self.writer.begin_defragment(store) {
             let size = BackendSize::of(store);

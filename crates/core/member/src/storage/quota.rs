@@ -28,6 +28,8 @@ const COMPACTING_INDEX_PERCENT: u64 = 110;
 /// Early compaction looks this many `Tuning::space_window_ms` ahead. That is one minute, in which a
 /// compaction normally finishes.
 const FORECAST_WINDOWS: u64 = 6;
+/// Percentage of the quota below which no forecast starts a compaction, because a burst may end.
+const FORECAST_FROM_PERCENT: u64 = 65;
 /// Number of revision samples per minimum history. Each allows one early compaction.
 const SAMPLES_PER_HISTORY: u64 = 10;
 /// Least history that a compaction for a full tenant keeps, because it affects all other tenants.
@@ -313,7 +315,9 @@ impl QuotaMonitor {
         let revision = self.revisions.take_old(cx.now_ms, history_ms)?;
 
         let forecast_bytes = storage.bytes_in_use + self.growth_bytes() * FORECAST_WINDOWS;
-        let reason = if quota_percent(cx, forecast_bytes) >= LOW_WATER_PERCENT {
+        let is_filling = quota_percent(cx, storage.bytes_in_use) >= FORECAST_FROM_PERCENT
+            && quota_percent(cx, forecast_bytes) >= LOW_WATER_PERCENT;
+        let reason = if is_filling {
             "the database is approaching its quota"
         } else if self.index_percent >= LOW_WATER_PERCENT {
             "the key index is approaching its memory limit"

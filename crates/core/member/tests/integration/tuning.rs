@@ -5,7 +5,7 @@ use api::{LogIndex, MemberId};
 use disk::{SharedDisk, SimDisk, SimOptions};
 use driver::{Caller, Driver};
 use member::{APPLY_GAP_MAX, Request, Response};
-use member::{BootConfig, Config, FlushJob, Tuning};
+use member::{BootConfig, Config, Tuning};
 use store::lessor::CHECKPOINT_MS;
 
 const TICK_MS: u64 = 100;
@@ -85,6 +85,29 @@ fn nospace_alarm_is_active_before_error_is_returned() {
         }
     }
     panic!("the quota was never exceeded");
+}
+
+#[test]
+fn autopilot_keeps_the_history_after_a_burst_that_leaves_space() {
+    const QUOTA: i64 = 10_000_000;
+    let autopilot = member::Autopilot { min_history_ms: 1000, ..Default::default() };
+    let mut config = boot(disk(), Tuning { autopilot: Some(autopilot), ..Tuning::default() });
+    config.member.quota_bytes = QUOTA;
+    config.member.flush_interval_ms = TICK_MS;
+    config.store.quota_bytes = QUOTA;
+    let mut driver = leader(config);
+    driver.runs_flush_jobs = true;
+    driver.finish_jobs();
+
+    for (puts, is_compacted) in [(20, false), (50, true)] {
+        for _ in 0..puts {
+            driver.submit("put", put(100_000));
+        }
+        for _ in 0..50 {
+            driver.advance(TICK_MS);
+        }
+        assert_eq!(driver.member.applied().compact_revision().0 > 0, is_compacted, "{puts}");
+    }
 }
 
 #[test]
@@ -200,78 +223,34 @@ fn flush_starts_after_configured_entry_count() {
 }
 
 #[test]
-fn idle_member_flushes_immediately_within_allowance() {
-    const INTERVAL_MS: u64 = 5000;
-    let mut config = boot(disk(), Tuning { idle_flushes: 3, ..Tuning::default() });
+fn changes_are_flushed_once_per_interval_and_an_idle_member_writes_nothing() {
+    const INTERVAL_MS: u64 = 30;
+    let mut config = boot(disk(), Tuning::default());
     config.member.flush_interval_ms = INTERVAL_MS;
-    let mut driver = leader(config);
-
-    for _ in 0..2 {
-        for _ in 0..10 * INTERVAL_MS / TICK_MS {
-            driver.advance(TICK_MS);
+    let mut driver = Driver::boot(config).unwrap();
+    let mut commits_within = |ms: u64, writes: bool| {
+        let mut commits = 0;
+        for _ in 0..ms {
+            if writes {
+                driver.submit("put", put(1));
+            }
+            commits += driver.jobs.iter().filter(|job| job.is_commit()).count() as u64;
             driver.finish_jobs();
+
+            // The member must ask for a step between two ticks.
+            driver.now_ms += 1;
+            if driver.member.next_tick_ms() <= driver.now_ms {
+                driver.run();
+            }
         }
-
-        // Time does not advance during these puts, so the allowance does not refill.
-        let flushed = (0..20).map(|_| {
-            driver.submit("put", put(1));
-            let flushed = driver.jobs.iter().any(FlushJob::is_commit);
-            driver.finish_jobs();
-            flushed
-        });
-        let flushed: Vec<bool> = flushed.collect();
-        let burst = flushed.iter().take_while(|flushed| **flushed).count();
-        assert!(burst == 3 && !flushed[burst..].contains(&true), "{flushed:?}");
-    }
-}
-
-#[test]
-fn slow_steady_writes_take_one_flush_per_interval() {
-    const INTERVAL_MS: u64 = 5000;
-    const GAP_MS: u64 = 3000;
-    const PUTS: u64 = 50;
-    let mut config = boot(disk(), Tuning { idle_flushes: 2, ..Tuning::default() });
-    config.member.flush_interval_ms = INTERVAL_MS;
-    let mut driver = leader(config);
-
-    let mut flushes = 0;
-    for _ in 0..PUTS {
-        driver.submit("put", put(1));
-        for _ in 0..GAP_MS / TICK_MS {
-            flushes += u64::from(driver.jobs.iter().any(FlushJob::is_commit));
-            driver.finish_jobs();
-            driver.advance(TICK_MS);
-        }
-    }
-
-    let intervals = PUTS * GAP_MS / INTERVAL_MS;
-    assert!(flushes.abs_diff(intervals) <= 3, "{flushes} flushes in {intervals} intervals");
-}
-
-#[test]
-fn last_writes_are_flushed_once_writes_pause() {
-    let mut config = boot(disk(), Tuning { idle_flushes: 1, ..Tuning::default() });
-    config.member.flush_interval_ms = 3_600_000;
-    let mut driver = leader(config);
-    let mut is_put_flushed_after = |pause_ms: u64| {
-        driver.submit("put", put(1));
-        for _ in 0..pause_ms / TICK_MS {
-            driver.advance(TICK_MS);
-            driver.finish_jobs();
-        }
-
         let applied = driver.member.applied();
-        applied.db_snapshot_point().revision == applied.revision()
+        (commits, applied.db_snapshot_point().revision == applied.revision())
     };
 
-    is_put_flushed_after(100);
-    assert!(is_put_flushed_after(2000));
-    for _ in 0..5 {
-        assert!(!is_put_flushed_after(2000), "regular writes are batched");
-    }
-
-    assert!(!is_put_flushed_after(100));
-    assert!(is_put_flushed_after(1500));
+    commits_within(10_000, false);
+    assert_eq!(commits_within(10 * INTERVAL_MS, true), (10, false));
+    assert_eq!(commits_within(INTERVAL_MS, false), (1, true));
+    assert_eq!(commits_within(5000, false), (0, true));
 }
 
 #[test]
