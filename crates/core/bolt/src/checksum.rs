@@ -42,7 +42,8 @@ const HEADER_BLOCKS: usize = 2;
 /// Maximum number of bytes in one read or write of consecutive pages or blocks.
 const IO_BYTES: usize = 256 << 10;
 /// Number of commits to wait after a failed write before the side file is written again in full.
-const RETRY_COMMITS: u32 = 16;
+/// A busy member commits ten times per second.
+const RETRY_COMMITS: u32 = 600;
 /// The table entry of a page that has no checksum.
 const UNKNOWN: u32 = 0;
 

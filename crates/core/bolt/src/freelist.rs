@@ -7,9 +7,14 @@
 //! ```
 //! There can be hundreds of thousands of extents, so they are moved instead of copied, and merged
 //! outside the database lock.
+//!
+//! A page is visible to the views from the transaction that wrote it up to the one that freed it.
+//! An old view therefore pins only the pages of its own tree, and not those that each later commit
+//! writes and the next replaces.
 
 use crate::Error;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// Runs of free pages, indexed by start for merging and by [`size_class`] for allocation. Adjacent
 /// extents are always merged.
@@ -36,14 +41,21 @@ pub(crate) struct Freed {
     pages: u64,
 }
 
+/// The ID of the transaction that wrote a node, by its first page. A page that is not listed counts
+/// as written by [`LONG_AGO`]. An outdated entry is harmless, because it is too early.
+type Writers = BTreeMap<u64, u64>;
+const LONG_AGO: u64 = 0;
+
 /// The free pages of the last commit.
 #[derive(Debug, Default)]
 pub(crate) struct Freelist {
     /// Runs of pages that can be allocated. Empty during a write transaction, which moves them into
     /// its `TxFreelist`.
     extents: Extents,
-    /// Pages that cannot be reused yet, keyed by the ID of the transaction that freed them.
-    pending: BTreeMap<u64, Freed>,
+    /// Pages that cannot be reused yet, by the transactions that freed and that wrote them.
+    pending: BTreeMap<(u64, u64), Freed>,
+    /// Moves into the write transaction, like `extents`.
+    writers: Writers,
     /// Total number of free and pending pages, including those that a write transaction currently
     /// owns.
     pages: u64,
@@ -55,7 +67,9 @@ pub(crate) struct Freelist {
 pub(crate) struct TxFreelist {
     extents: Extents,
     allocated: Vec<(u64, u64)>,
-    freed: Freed,
+    /// By the transaction that wrote them.
+    freed: BTreeMap<u64, Freed>,
+    writers: Writers,
 }
 
 impl Extents {
@@ -152,10 +166,10 @@ impl Freelist {
         self.pages
     }
 
-    /// Returns the number of pages that were freed after transaction `txid`, and so cannot be
-    /// reused while a view of that transaction is open.
+    /// Returns the number of pages that were freed after transaction `txid`, and that a view of it
+    /// or a later view may still read.
     pub fn pinned(&self, txid: u64) -> u64 {
-        self.pending.range(txid + 1..).map(|(_, freed)| freed.pages).sum()
+        self.pending.range((txid + 1, LONG_AGO)..).map(|(_, freed)| freed.pages).sum()
     }
 
     /// Adds the `len` pages from `start` as free pages that can be reused immediately.
@@ -167,39 +181,39 @@ impl Freelist {
     /// Adds the `len` pages from `start`, which transaction `txid` freed. They cannot be reused
     /// while an older view is open.
     pub fn add_pending(&mut self, txid: u64, start: u64, len: u64) {
-        self.pending.entry(txid).or_default().push(start, len);
+        self.pending.entry((txid, LONG_AGO)).or_default().push(start, len);
         self.pages += len;
     }
 
-    /// Moves the free extents to a new write transaction. Also returns the pages freed by
-    /// transactions up to `oldest`, for `TxFreelist::release`. No open view may be older than
-    /// `oldest`.
-    pub fn begin(&mut self, oldest: u64) -> (TxFreelist, Vec<Freed>) {
-        let mut released = Vec::new();
-        while let Some(first) = self.pending.first_entry()
-            && *first.key() <= oldest
-        {
-            released.push(first.remove());
-        }
+    /// Moves the free extents to a new write transaction. Also returns the pending pages that
+    /// nothing reads any more, for `TxFreelist::release`. `is_read` tells whether the tree of any
+    /// transaction in a range is still needed.
+    pub fn begin(&mut self, is_read: impl Fn(Range<u64>) -> bool) -> (TxFreelist, Vec<Freed>) {
+        let unread = self.pending.extract_if(.., |&(freer, writer), _| !is_read(writer..freer));
+        let released = unread.map(|(_, freed)| freed).collect();
 
         let extents = std::mem::take(&mut self.extents);
-        (TxFreelist { extents, ..TxFreelist::default() }, released)
+        let writers = std::mem::take(&mut self.writers);
+        (TxFreelist { extents, writers, ..TxFreelist::default() }, released)
     }
 
     /// Applies the allocations and frees of transaction `txid`, which must be durable.
     pub fn commit(&mut self, txid: u64, tx_free: TxFreelist) {
         assert!(self.extents.by_start.is_empty(), "the write transaction owns all free extents");
 
-        self.pages += tx_free.freed.pages;
+        self.pages += tx_free.freed.values().map(|freed| freed.pages).sum::<u64>();
         self.pages -= tx_free.allocated.iter().map(|(_, len)| len).sum::<u64>();
         self.extents = tx_free.extents;
+        self.writers = tx_free.writers;
 
-        let pending = self.pending.entry(txid).or_default();
-        // Keep any pages that are already pending under `txid`. That happens only on the first
-        // commit after opening, for the pages that held a persisted freelist.
-        let before = std::mem::replace(pending, tx_free.freed);
-        for (start, len) in before.extents {
-            pending.push(start, len);
+        for (writer, freed) in tx_free.freed {
+            let pending = self.pending.entry((txid, writer)).or_default();
+            // Keep any pages that are already pending under `txid`. That happens only on the first
+            // commit after opening, for the pages that held a persisted freelist.
+            let before = std::mem::replace(pending, freed);
+            for (start, len) in before.extents {
+                pending.push(start, len);
+            }
         }
     }
 
@@ -237,8 +251,19 @@ impl TxFreelist {
     }
 
     /// Returns the extents that this transaction freed, as `(start, length)`.
-    pub fn freed(&self) -> &[(u64, u64)] {
-        &self.freed.extents
+    pub fn freed(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.freed.values().flat_map(|freed| freed.extents.iter().copied())
+    }
+
+    /// Records that this transaction, `txid`, writes nodes at the pages `starts`. It must not free
+    /// pages afterwards.
+    pub fn record_writes(&mut self, txid: u64, starts: impl Iterator<Item = u64>) {
+        self.writers.extend(starts.map(|start| (start, txid)));
+    }
+
+    /// Forgets the writers up to `oldest`, whose pages the oldest open view can see anyway.
+    pub fn forget_writes(&mut self, oldest: u64) {
+        self.writers.retain(|_, writer| *writer > oldest);
     }
 
     /// Allocates `n` contiguous pages and returns the ID of the first.
@@ -267,9 +292,10 @@ impl TxFreelist {
     }
 
     /// Frees pages that the previous commit still references. They can be reused only after this
-    /// transaction has committed and all older views are closed.
+    /// transaction has committed and the views that see them are closed.
     pub fn free_later(&mut self, start: u64, len: u64) {
-        self.freed.push(start, len);
+        let writer = self.writers.get(&start).copied().unwrap_or(LONG_AGO);
+        self.freed.entry(writer).or_default().push(start, len);
     }
 
     /// Reverts all allocations and returns the extents that the transaction started with.
@@ -300,7 +326,7 @@ mod tests {
     }
 
     fn begin(free: &mut Freelist, oldest: u64) -> TxFreelist {
-        let (mut tx_free, released) = free.begin(oldest);
+        let (mut tx_free, released) = free.begin(|txids| txids.end > oldest);
         tx_free.release(released).unwrap();
         tx_free
     }
@@ -361,7 +387,7 @@ mod tests {
         free.add(10, 3);
         free.add_pending(1, 12, 2);
 
-        let (mut tx_free, released) = free.begin(1);
+        let (mut tx_free, released) = free.begin(|_| false);
         assert!(tx_free.release(released).is_err());
     }
 }

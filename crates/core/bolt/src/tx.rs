@@ -1,6 +1,6 @@
 //! Copy-on-write transactions. A commit syncs the data pages, then the meta page.
 
-use crate::db::Inner;
+use crate::db::{Inner, State};
 use crate::freelist::TxFreelist;
 use crate::node::{Child, Fill, Item, Kind, Node};
 use crate::page::{BUCKET_FLAG, ELEMENT, HEADER, Meta, NO_FREELIST, Page};
@@ -126,7 +126,7 @@ impl TxPages {
     /// Checks that the pages that this transaction replaces were in use. A violation is an error
     /// and not a panic, because their IDs come from branch pages, which may be corrupted.
     fn check_freed(&self) -> Result<(), Error> {
-        for &(start, len) in self.free.freed() {
+        for (start, len) in self.free.freed() {
             let end = start + len;
             let is_dirty = self.dirty.range(start..end).next().is_some();
             if end > self.hwm || is_dirty || self.free.overlaps(start, len) {
@@ -216,7 +216,7 @@ impl WriteTx {
 
     fn begin_without_root(db: Arc<Inner>) -> Result<WriteTx, Error> {
         let base = View::open(db.clone());
-        let (meta, free, released) = {
+        let (meta, oldest, free, released) = {
             let mut state = db.state();
             if state.poisoned {
                 return Err(Error::Poisoned);
@@ -227,16 +227,17 @@ impl WriteTx {
             state.writing = true;
 
             let newest = state.meta.txid;
-            let oldest = state.views.keys().next().map_or(newest, |(txid, _)| *txid);
+            let State { views, free, meta, .. } = &mut *state;
+            let oldest = views.keys().next().map_or(newest, |(txid, _)| *txid);
+
             // The previous meta page is the fallback if the latest one is corrupted. Unlike bbolt,
             // do not reuse the pages of its tree until it is overwritten.
-            let mut oldest = oldest.min(newest.saturating_sub(1));
-            if failpoint::mutant!("pagesTakenFromViews") {
-                oldest = newest;
-            }
-
-            let (free, released) = state.free.begin(oldest);
-            (state.meta, free, released)
+            let (free, released) = free.begin(|txids| {
+                let is_needed = txids.end >= newest
+                    || views.range((txids.start, 0)..(txids.end, 0)).next().is_some();
+                is_needed && !failpoint::mutant!("pagesTakenFromViews")
+            });
+            (*meta, oldest, free, released)
         };
 
         let mut pages = TxPages {
@@ -246,6 +247,8 @@ impl WriteTx {
             dirty: BTreeMap::new(),
             committed: false,
         };
+
+        pages.free.forget_writes(oldest);
 
         // The released pages may be overwritten from now on, so their checksums no longer apply.
         if let Some(checksums) = &db.checksums {
@@ -465,7 +468,7 @@ impl WriteTx {
         let result = self.write_out(yield_hook).and_then(|meta| {
             if let Some(observer) = observer {
                 let allocated = self.pages.free.allocated().to_vec();
-                let freed = self.pages.free.freed().to_vec();
+                let freed = self.pages.free.freed().collect();
                 let commit = self.db.commit_id(&meta)?;
                 observer(&Allocation { commit, is_complete: false, allocated, freed });
             }
@@ -564,6 +567,7 @@ impl WriteTx {
 
         // Contiguous pages are collected in `run`, so that they take a single write.
         let dirty = std::mem::take(&mut self.pages.dirty);
+        self.pages.free.record_writes(self.meta.txid + 1, dirty.keys().copied());
         let mut run: Vec<u8> = Vec::new();
         let mut run_offset = 0;
         let mut unsynced_bytes = 0;

@@ -96,6 +96,31 @@ fn reclaim_shrinks_the_file_on_a_full_disk() {
 }
 
 #[test]
+fn open_view_pins_only_the_pages_of_its_own_tree() {
+    let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
+    let db = open(&disk).unwrap();
+    put_all(&db, 1);
+    let mut views = Vec::new();
+
+    for round in 0..3 {
+        let view = db.view();
+        let before = (contents(&view).unwrap(), view.occupied_bytes());
+        for n in 0..200 {
+            let mut tx = db.begin().unwrap();
+            tx.put(b"key", key(n % 7), format!("{round} {n}").into(), Fill::Append).unwrap();
+            tx.commit().unwrap();
+        }
+        assert!(view.occupied_bytes() < before.1 + 50 * 1024, "{}", view.occupied_bytes());
+        views.push((view, before.0));
+    }
+
+    for (view, before) in views {
+        assert_eq!(contents(&view).unwrap(), before);
+        view.write_to(&mut |_| Ok(())).unwrap();
+    }
+}
+
+#[test]
 fn file_is_not_truncated_under_an_open_view() {
     let (disk, db) = sparse_db(1);
     let view = db.view();

@@ -12,8 +12,9 @@ use std::path::PathBuf;
 /// The checkpoint is replaced when its journal exceeds 1/N of its base. A byte of the journal takes
 /// several times longer to load, so the two parts then take about equally long.
 const JOURNAL_DIVISOR: u64 = 4;
-/// Number of backend commits to wait after a failure before a new checkpoint is started.
-const RETRY_COMMITS: u32 = 100;
+/// Number of backend commits to wait after a failure before a new checkpoint is started. A busy
+/// member commits ten times per second.
+const RETRY_COMMITS: u32 = 3000;
 
 /// A complete checkpoint file, to which commits are appended.
 pub struct Journal {

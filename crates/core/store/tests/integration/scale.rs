@@ -284,7 +284,7 @@ fn compacted_range_is_aborted_before_it_exhausts_the_quota() {
 
     while rest.next_window(&state, &|_| true).is_ok() {
         let put = pb::PutRequest {
-            key: "k".into(),
+            key: format!("new {}", state.revision()).into(),
             value: vec![0; 8 << 20].into(),
             ..Default::default()
         };
