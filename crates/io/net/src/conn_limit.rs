@@ -78,11 +78,6 @@ impl ConnectionLimit {
         })
     }
 
-    /// Returns the permits that all listeners share, for outgoing connections to borrow.
-    pub fn shared_permits(&self) -> Arc<Semaphore> {
-        self.shared.clone()
-    }
-
     /// Returns whether a new connection would have to wait, or to replace an idle one.
     pub fn is_reached(&self) -> bool {
         self.reserved.available_permits() + self.shared.available_permits() == 0

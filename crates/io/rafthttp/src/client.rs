@@ -18,7 +18,8 @@ use api::pb::leasepb;
 use api::{ClusterId, LeaseId, MemberId, Revision};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
+use hyper::body::Incoming;
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::fmt;
@@ -29,9 +30,9 @@ use tokio::time::timeout;
 /// Maximum size in bytes of a lease response, which may list many keys (Go etcd's
 /// `maxLeaseHTTPResponseSize`).
 const LEASE_RESPONSE_MAX: usize = 100 << 20;
-/// Maximum number of idle connections kept for reuse. They count against the file descriptors that
-/// a member reserves for itself.
-const IDLE_MAX: usize = 64;
+/// Maximum number of idle connections kept for reuse (`MaxIdleConnsPerHost` of Go etcd's peer
+/// transport).
+const IDLE_MAX: usize = 1024;
 /// Maximum size in bytes of a member list response.
 const MEMBERS_MAX: usize = 16 << 20;
 
@@ -119,6 +120,11 @@ impl PeerClient {
         }
     }
 
+    /// Returns a client with the same settings and no connections.
+    pub fn with_new_pool(&self) -> PeerClient {
+        PeerClient { idle: Arc::default(), ..self.clone() }
+    }
+
     /// Returns a client that shares this one's connections but has a different request timeout.
     pub fn with_timeout(&self, timeout: Duration) -> PeerClient {
         PeerClient { timeout, ..self.clone() }
@@ -130,12 +136,26 @@ impl PeerClient {
         request: Request<OutgoingBody>,
         max: usize,
     ) -> Result<BufferedResponse, PeerError> {
+        let read = |response: Response<Incoming>| async move {
+            let (head, body) = response.into_parts();
+            let body = read_body(body, max).await?;
+            Ok(BufferedResponse { status: head.status, headers: head.headers, body })
+        };
+        self.exchange(url, request, read).await
+    }
+
+    /// Sends `request`, and lets `read` consume the whole response, all within the timeout.
+    pub(crate) async fn exchange<T, F: Future<Output = Result<T, PeerError>>>(
+        &self,
+        url: &Url,
+        request: Request<OutgoingBody>,
+        read: impl FnOnce(Response<Incoming>) -> F,
+    ) -> Result<T, PeerError> {
         let exchange = async {
             let mut conn = self.checkout(url);
-            let (head, body) = conn.send(url, request).await?.into_parts();
-            let body = read_body(body, max).await?;
+            let result = read(conn.send(url, request).await?).await?;
             self.checkin(conn);
-            Ok(BufferedResponse { status: head.status, headers: head.headers, body })
+            Ok(result)
         };
 
         timeout(self.timeout, exchange)

@@ -89,7 +89,7 @@ pub use local::{
     DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember,
     MemberInfo, PeerIdentity, ReplyReceiver,
 };
-pub use renewals::{RENEWALS_MAX, renew_leases};
+pub use renewals::{RENEWALS_MAX, Renewals, renew_leases};
 pub use secure::{PeerConnector, TlsAcceptor};
 pub use startup::StartupServer;
 pub use transport::{Config, Timeouts, Transport};

@@ -1,63 +1,82 @@
 //! `POST /oxetcd/v1/renewals`, which renews many leases in one round trip. Go etcd lacks it.
 //!
-//! The request lists lease IDs, and the response has a result for each, all as big-endian 64-bit
-//! integers. A result is the TTL in seconds, 0 for a lease that does not exist, or -1 if the
-//! renewal must be sent again.
+//! The request lists lease IDs. The response streams pairs of a position in that list and a TTL in
+//! seconds, which is 0 for a lease that does not exist. All are big-endian 64-bit integers.
+//!
+//! Each result is sent when it is ready, because the renewal of an expired or unknown lease waits
+//! for apply. A lease that has no result at the end must be renewed again.
 
+use crate::check::from_member;
 use crate::client::{PeerClient, PeerError, request};
-use crate::http::OutgoingBody;
+use crate::http::{OutgoingBody, format_error, next_chunk};
 use crate::local::ForwardedLeaseError;
-use crate::serve::{AbortConnection, PeerResponse, RequestHandler, plain};
+use crate::serve::{AbortConnection, Body, PeerResponse, RequestHandler};
 use crate::url::Url;
 use api::LeaseId;
-use bytes::Bytes;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use http::{HeaderValue, Method, Request, StatusCode};
+use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use oxetcd_net::producer;
+use std::io;
+use std::pin::pin;
 
 pub(crate) const PATH: &str = "/oxetcd/v1/renewals";
 /// Maximum number of leases in one request.
 pub const RENEWALS_MAX: usize = 4096;
-const RETRY: i64 = -1;
-/// How long the leader waits for a further result once it has one. The renewal of an expired or
-/// unknown lease waits for apply, which must not delay the others.
-const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
+/// Size of one lease's result in bytes.
+const RESULT_LEN: usize = 16;
 
-fn encode(numbers: impl Iterator<Item = i64>) -> Vec<u8> {
-    numbers.flat_map(i64::to_be_bytes).collect()
+/// Whether a leader takes batches of renewals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Renewals {
+    Served,
+    /// The leader lacks the endpoint, or a proxy passes only Go etcd's paths.
+    Unsupported,
 }
 
-fn decode(body: &Bytes) -> Option<Vec<i64>> {
-    let (numbers, []) = body.as_chunks() else { return None };
-    Some(numbers.iter().copied().map(i64::from_be_bytes).collect())
-}
-
-/// Renews leases on the leader. Returns `None` if it lacks this endpoint. Otherwise each lease has
-/// its TTL in seconds, which is 0 if it does not exist, or `None` if it must be renewed again.
+/// Renews leases on the leader. Calls `on_result` with a position in `ids` and that lease's TTL in
+/// seconds, which is 0 if it does not exist.
 ///
 /// # Errors
-/// The request failed, or the response is invalid.
+/// The request failed, or the response is invalid. The results so far still hold.
 pub async fn renew_leases(
     client: &PeerClient,
     url: &Url,
     ids: &[LeaseId],
-) -> Result<Option<Vec<Option<i64>>>, PeerError> {
-    let body = encode(ids.iter().map(|id| id.0));
+    mut on_result: impl FnMut(usize, i64),
+) -> Result<Renewals, PeerError> {
+    let body: Vec<u8> = ids.iter().flat_map(|id| id.0.to_be_bytes()).collect();
     let request = request(Method::POST, PATH, OutgoingBody::full(body))?;
-    let response = client.send(url, request, crate::http::RESPONSE_MAX).await?;
 
-    // A proxy that passes only Go etcd's paths may refuse this one with any such status.
-    if response.status.is_client_error() {
-        return Ok(None);
-    }
-    crate::check::from_member(response.status, &response.headers)?;
+    let read = |response: Response<Incoming>| async move {
+        let (head, mut body) = response.into_parts();
+        if from_member(head.status, &head.headers).is_err() {
+            return Ok(Renewals::Unsupported);
+        }
+        if head.status != StatusCode::OK {
+            return Err(format!("renewals: http status {}", head.status.as_u16()).into());
+        }
 
-    let results = decode(&response.body).filter(|results| results.len() == ids.len());
-    let results = results.ok_or_else(|| response.unexpected("invalid renewals in response"))?;
-    Ok(Some(results.into_iter().map(|ttl| (ttl >= 0).then_some(ttl)).collect()))
+        let mut results = BytesMut::new();
+        while let Some(data) = next_chunk(&mut body).await {
+            results.extend_from_slice(&data.map_err(|e| format_error(&e))?);
+
+            while results.len() >= RESULT_LEN {
+                let position = usize::try_from(results.get_u64()).ok().filter(|n| *n < ids.len());
+                let position = position.ok_or_else(|| "renewals: invalid position".to_owned())?;
+                on_result(position, results.get_i64());
+            }
+        }
+        Ok(Renewals::Served)
+    };
+    client.exchange(url, request, read).await
+}
+
+fn decode_ids(body: Bytes) -> Result<Vec<LeaseId>, ()> {
+    let (ids, []) = body.as_chunks() else { return Err(()) };
+    Ok(ids.iter().map(|id| LeaseId(i64::from_be_bytes(*id))).collect())
 }
 
 impl RequestHandler {
@@ -65,29 +84,38 @@ impl RequestHandler {
         &mut self,
         request: Request<Incoming>,
     ) -> Result<PeerResponse, AbortConnection> {
-        let ids = match self.lease_request(request, |body| decode(&body).ok_or(())).await? {
+        let ids = match self.lease_request(request, decode_ids).await? {
             Ok(ids) => ids,
-            Err(rejection) => return Ok(rejection),
+            Err(rejection) => return Ok(self.with_cluster_id(rejection)),
         };
 
-        let mut pending = FuturesUnordered::new();
-        for (index, id) in ids.iter().enumerate() {
-            let reply = self.shared.local.renew_lease(LeaseId(*id));
-            pending.push(async move { (index, reply.await) });
+        let pending = FuturesUnordered::new();
+        for (position, id) in (0u64..).zip(ids) {
+            let reply = self.shared.local.renew_lease(id);
+            pending.push(async move { (position, reply.await) });
         }
 
-        let mut results = vec![RETRY; ids.len()];
-        let mut deadline = Instant::now() + crate::endpoints::APPLY_TIMEOUT;
-        while let Ok(Some((index, reply))) = timeout_at(deadline, pending.next()).await {
-            results[index] = match reply {
-                Ok(Ok(ttl)) => ttl,
-                Ok(Err(ForwardedLeaseError::NotFound)) => 0,
-                Ok(Err(_)) | Err(_) => continue,
-            };
-            deadline = Instant::now() + STRAGGLER_TIMEOUT;
-        }
+        let aborted = || io::Error::other("the renewals were aborted");
+        let chunks = producer::spawn(1, aborted, |chunks| async move {
+            let timeout = tokio::time::sleep(crate::endpoints::APPLY_TIMEOUT);
+            let mut replies = pin!(pending.take_until(timeout).ready_chunks(RENEWALS_MAX));
 
-        let kind = HeaderValue::from_static("application/octet-stream");
-        Ok(self.with_cluster_id(plain(StatusCode::OK, kind, encode(results.into_iter()))))
+            while let Some(ready) = replies.next().await {
+                let mut chunk = BytesMut::new();
+                for (position, reply) in ready {
+                    let ttl = match reply {
+                        Ok(Ok(ttl)) => ttl,
+                        Ok(Err(ForwardedLeaseError::NotFound)) => 0,
+                        Ok(Err(_)) | Err(_) => continue,
+                    };
+                    chunk.put_u64(position);
+                    chunk.put_i64(ttl);
+                }
+                let _ = chunks.send(chunk.freeze()).await;
+            }
+            Ok(())
+        });
+
+        Ok(self.with_cluster_id(Response::new(Body::new(OutgoingBody::Chunked(chunks)))))
     }
 }

@@ -3,7 +3,7 @@
 //! deadlines.
 
 use super::inbox::Inbox;
-use super::renewals::Renewals;
+use super::renewals::LeaseRequests;
 use super::shared::Shared;
 use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
@@ -14,14 +14,8 @@ use rafthttp::{Connector, MemberInfo, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-
-/// Number of connections for single requests that the member's reserved file descriptors cover.
-const RESERVED_CONNECTIONS: usize = 48;
-/// How long a request waits for a reserved connection before it opens another. A burst on a fast
-/// network passes in this time, and would otherwise open thousands of connections.
-const RESERVED_WAIT: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 enum Job {
@@ -54,8 +48,7 @@ impl Forwarder {
             .enable_all()
             .build()
             .map_err(|e| Fatal::Io(format!("cannot start the forwarder: {e}")))?;
-        let reserved = Arc::new(Semaphore::new(RESERVED_CONNECTIONS));
-        let sender = Sender { shared, client: new_client(connector), inbox, reserved };
+        let sender = Sender { shared, client: new_client(connector), inbox };
 
         spawn("forwarder", move || runtime.block_on(sender.run(queue)))?;
         Ok(Forwarder { jobs })
@@ -182,25 +175,23 @@ pub struct Sender {
     pub shared: Arc<Shared>,
     pub client: PeerClient,
     inbox: Inbox,
-    reserved: Arc<Semaphore>,
 }
 
 impl Sender {
     async fn run(self, mut jobs: mpsc::UnboundedReceiver<Job>) {
-        let mut renewals: Option<Renewals> = None;
+        let mut leases: Option<LeaseRequests> = None;
 
         while let Some(job) = jobs.recv().await {
             let this = self.clone();
             match job {
-                Job::Leader(attempt) if let Request::LeaseKeepAlive(r) = attempt.request => {
-                    // Each leader has its own batches, so that a dead one does not delay the next.
-                    renewals.take_if(|queue| queue.leader != attempt.leader);
-                    renewals
-                        .get_or_insert_with(|| Renewals::start(this, attempt.leader))
-                        .push(*attempt, LeaseId(r.id));
+                Job::Leader(attempt) if matches!(attempt.request, Request::MemberPromote(_)) => {
+                    tokio::spawn(this.forward(*attempt));
                 }
                 Job::Leader(attempt) => {
-                    tokio::spawn(this.forward(*attempt));
+                    leases.take_if(|requests| requests.leader != attempt.leader);
+                    leases
+                        .get_or_insert_with(|| LeaseRequests::start(this, attempt.leader))
+                        .push(*attempt);
                 }
                 Job::Statuses => {
                     tokio::spawn(async move {
@@ -235,31 +226,12 @@ impl Sender {
 
     /// Sends one request on its own connection, and reports the result.
     pub async fn forward(self, attempt: ForwardAttempt) {
-        let timeout = Duration::from_millis(attempt.timeout_ms);
-        let result = match tokio::time::timeout(timeout, self.descriptor()).await {
-            Ok(_descriptor) => self.try_each_url(&attempt, timeout).await,
-            Err(_) => None,
-        };
-        self.report(&attempt, result);
-    }
-
-    /// Waits for a reserved file descriptor, or for one that no client needs at the moment.
-    async fn descriptor(&self) -> Option<OwnedSemaphorePermit> {
-        let spare = async {
-            tokio::time::sleep(RESERVED_WAIT).await;
-            self.shared.spare_descriptors.get()?.clone().acquire_owned().await.ok()
-        };
-
-        tokio::select! {
-            biased;
-            permit = self.reserved.clone().acquire_owned() => permit.ok(),
-            Some(permit) = spare => Some(permit),
-        }
+        self.report(&attempt, self.try_each_url(&attempt).await);
     }
 
     /// Tries each peer URL of the leader. Returns `None` if none of them serves the request.
-    async fn try_each_url(&self, attempt: &ForwardAttempt, timeout: Duration) -> Option<Outcome> {
-        let client = self.client.with_timeout(timeout);
+    async fn try_each_url(&self, attempt: &ForwardAttempt) -> Option<Outcome> {
+        let client = self.client.with_timeout(Duration::from_millis(attempt.timeout_ms));
         let ForwardAttempt { principal, request, .. } = attempt;
 
         for url in self.peer_urls(attempt.leader) {

@@ -560,7 +560,6 @@ pub fn serve(
     let lifecycle = super::threads::lifecycle();
     let failed = |e: io::Error| Fatal::Io(format!("cannot serve clients: {e}"));
     let limits = client_limits(config);
-    let shared = handler(WorkerId(0)).shared;
 
     if config.metrics == "extensive" {
         metrics::measure_latencies();
@@ -605,7 +604,7 @@ pub fn serve(
     let Listeners { runtime, listeners, sockets, .. } = listeners;
     runtime.block_on(async {
         let conn_senders: Arc<[_]> = conn_senders.into();
-        spawn_client_accept_loops(listeners, connections, &conn_senders, &stopped, &shared);
+        spawn_client_accept_loops(listeners, connections, &conn_senders, &stopped);
 
         lifecycle.reached(Phase::Draining).await;
     });
@@ -656,14 +655,11 @@ fn spawn_client_accept_loops(
     connections: usize,
     conn_senders: &Arc<[mpsc::UnboundedSender<grpc::Connection>]>,
     stopped: &watch::Receiver<bool>,
-    shared: &super::shared::Shared,
 ) {
     // All listeners share one file descriptor budget.
     let slots = grpc::ConnectionLimit::shared(connections, listeners.len());
 
     for ((address, services, security, listener), slots) in listeners.into_iter().zip(slots) {
-        shared.spare_descriptors.get_or_init(|| slots.shared_permits());
-
         if services == Protocols::Metrics {
             info!(address, "serving metrics");
         } else {

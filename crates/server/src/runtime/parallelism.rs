@@ -14,6 +14,11 @@ const PIPELINE_CPUS: usize = 4;
 const DESCRIPTORS_PER_THREAD: usize = 4;
 /// Number of network threads whose descriptors fit in Go etcd's reserve for internal use.
 const THREADS_IN_RESERVE: usize = 4;
+/// Number of connections for forwarded requests that fit in that reserve.
+const FORWARDS_IN_RESERVE: usize = 32;
+/// Maximum number of such connections. With a round trip of 100 ms, they carry 5,000 requests per
+/// second. More would take too much memory, and too many of the leader's peer connections.
+const FORWARDS_MAX: usize = 512;
 
 /// The number of threads of each parallel stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +30,8 @@ pub struct Parallelism {
     pub watch_hubs: usize,
     /// Number of threads that read lists.
     pub readers: usize,
+    /// Number of connections that each forward one request to the leader.
+    pub forwards: usize,
     /// See [`member::Tuning::pipelines_alone`].
     pub pipelines_alone: bool,
 }
@@ -46,7 +53,7 @@ impl Parallelism {
     }
 
     fn new(cpus: usize, file_limit: usize) -> Parallelism {
-        // Leave at least 15/16 of the descriptors to files and connections.
+        // Leave at least 7/8 of the descriptors to files and clients.
         let affordable = (file_limit / 16 / DESCRIPTORS_PER_THREAD).max(THREADS_IN_RESERVE);
         let helpers = (cpus / CPUS_PER_HELPER).clamp(1, STAGE_THREADS_MAX);
 
@@ -57,13 +64,15 @@ impl Parallelism {
             watch_hubs: helpers,
             // With two readers, one slow read does not delay all others.
             readers: cpus.clamp(2, STAGE_THREADS_MAX),
+            forwards: (file_limit / 16).clamp(FORWARDS_IN_RESERVE, FORWARDS_MAX),
             pipelines_alone: cpus >= PIPELINE_CPUS,
         }
     }
 
-    /// Returns how many file descriptors the threads need beyond Go etcd's reserve.
+    /// Returns how many file descriptors the threads and forwards need beyond Go etcd's reserve.
     pub fn extra_descriptors(&self) -> u64 {
-        (self.network.saturating_sub(THREADS_IN_RESERVE) * DESCRIPTORS_PER_THREAD) as u64
+        let threads = self.network.saturating_sub(THREADS_IN_RESERVE) * DESCRIPTORS_PER_THREAD;
+        (threads + self.forwards - FORWARDS_IN_RESERVE) as u64
     }
 }
 
@@ -73,7 +82,7 @@ mod tests {
 
     #[test]
     fn low_file_limit_reduces_the_network_threads() {
-        for (file_limit, threads, descriptors) in [(151, 4, 0), (1024, 16, 48), (65_536, 64, 240)] {
+        for (file_limit, threads, descriptors) in [(151, 4, 0), (1024, 16, 80), (65_536, 64, 720)] {
             let parallelism = Parallelism::new(1000, file_limit);
             assert_eq!(parallelism.network, threads);
             assert_eq!(parallelism.extra_descriptors(), descriptors);

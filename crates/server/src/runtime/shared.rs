@@ -29,8 +29,6 @@ pub struct Shared {
     /// `None` without `--audit-log-path`.
     pub audit: Option<Arc<super::audit::AuditLog>>,
     pub memory: super::memory::Memory,
-    /// The file descriptors that client connections may use, once clients are served.
-    pub spare_descriptors: std::sync::OnceLock<Arc<tokio::sync::Semaphore>>,
     pub lifecycle: Lifecycle,
     pub idle_core: super::idle_core::IdleCore,
     /// Shares the CPU between requests and background work.

@@ -330,7 +330,6 @@ fn shared_state(
         pending_io: PendingIo::default(),
         snapshot_save_steps: Default::default(),
         memory: super::memory::Memory::new(config.memory_limit),
-        spare_descriptors: Default::default(),
         lifecycle: lifecycle.clone(),
         idle_core: IdleCore::default(),
         scheduler: Scheduler::new(config.background_cpu_percent, cpus),

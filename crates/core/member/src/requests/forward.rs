@@ -19,7 +19,8 @@ const RETRY_INTERVAL_MS: u64 = 50;
 const ATTEMPT_TIMEOUT_MS: u64 = 2000;
 
 /// One attempt to send a request to the leader's peer port. Report its result with
-/// [`Input::Forwarded`](crate::Input::Forwarded).
+/// [`Input::Forwarded`](crate::Input::Forwarded). An attempt for another leader makes all earlier
+/// ones obsolete, except for promotions.
 #[derive(Debug)]
 pub struct ForwardAttempt {
     pub id: u64,
@@ -50,6 +51,8 @@ pub struct Forwarder<T> {
     backoff: VecDeque<(u64, PendingForward<T>)>,
     /// Requests with a running attempt, by attempt ID.
     inflight: BTreeMap<u64, PendingForward<T>>,
+    /// The last known leader.
+    leader: MemberId,
     next_id: u64,
 }
 
@@ -60,6 +63,7 @@ impl<T> Forwarder<T> {
             ready: VecDeque::new(),
             backoff: VecDeque::new(),
             inflight: BTreeMap::new(),
+            leader: MemberId::NONE,
             next_id: 0,
         }
     }
@@ -79,6 +83,13 @@ impl<T> Forwarder<T> {
     where
         T: Responder,
     {
+        // The old leader may never respond, and a lease request can safely be sent twice.
+        if leader != MemberId::NONE && leader != std::mem::replace(&mut self.leader, leader) {
+            let is_repeatable = |request: &Request| !matches!(request, Request::MemberPromote(_));
+            let abandoned = self.inflight.extract_if(.., |_, f| is_repeatable(&f.request));
+            self.ready.extend(abandoned.map(|(_, forward)| forward));
+        }
+
         // Queue the requests whose retry is due.
         while let Some((_, forward)) = self.backoff.pop_front_if(|(at_ms, _)| *at_ms <= now_ms) {
             self.ready.push_back(forward);

@@ -112,7 +112,7 @@ impl<T> Leases<T> {
 
     /// Restarts the timer of a lease whose keepalive waits for a quorum or for apply, so that the
     /// lease does not expire although its client renewed it in time. The client learns nothing yet,
-    /// and the wait ends after the request timeout.
+    /// and the wait ends after the request timeout, or twice that if a follower keeps retrying.
     fn extend_while_waiting(
         &mut self,
         now_ms: u64,

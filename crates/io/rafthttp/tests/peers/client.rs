@@ -117,6 +117,22 @@ async fn lease_responses_map_to_etcd_errors() {
     assert_eq!((response.status, response.text()), (413, "request body too large\n"));
 }
 
+#[tokio::test]
+async fn batch_of_renewals_reports_each_result_when_it_is_ready() {
+    let node = Node::start(1);
+    let (ids, mut results) = ([4, 5, 2, 1, 3].map(LeaseId), Vec::new());
+
+    let on_result = |position, ttl| results.push((position, ttl));
+    let served = rafthttp::renew_leases(&client(), &url(&node), &ids, on_result).await;
+    assert_eq!(served, Ok(rafthttp::Renewals::Served));
+
+    results.sort_unstable();
+    assert_eq!(results, [(0, 0), (1, 50), (3, 0)], "leases 2 and 3 must be renewed again");
+
+    let response = round_trip(&node, "POST /oxetcd/v1/renewals", "Host: x\r\n", &[0; 9]);
+    assert_eq!(response.status, 400);
+}
+
 /// A connector that counts the connections it opens.
 struct CountingConnector(Arc<dyn Connector>, Arc<AtomicUsize>);
 

@@ -196,6 +196,14 @@ impl LocalMember for Member {
             LeaseId(1) => resolved(Err(ForwardedLeaseError::NotFound)),
             LeaseId(2) => resolved(Err(ForwardedLeaseError::NotPrimary)),
             LeaseId(3) => resolved(Err(ForwardedLeaseError::NotCaughtUp)),
+            LeaseId(4) => {
+                let (sender, receiver) = oneshot::channel();
+                std::thread::spawn(move || {
+                    std::thread::sleep(std::time::Duration::from_millis(100));
+                    sender.send(Err(ForwardedLeaseError::NotFound))
+                });
+                receiver
+            }
             n => resolved(Ok(n.0 * 10)),
         }
     }

@@ -60,6 +60,9 @@ async fn proxy_response_is_neither_a_result_nor_a_rejection() {
             ("database", belief(rafthttp::database(client, url, Vec::new(), |_| true).await)),
         ];
 
+        let batch = rafthttp::renew_leases(client, url, &[LeaseId(5)], |_, _| panic!()).await;
+        assert_eq!(batch, Ok(rafthttp::Renewals::Unsupported), "{status} {body:?}");
+
         for (request, belief) in results {
             believed.extend(belief.map(|belief| format!("{request}, {status} {body:?}: {belief}")));
         }

@@ -135,6 +135,27 @@ fn keep_alive_waiting_for_revocation_is_forwarded_to_new_leader() {
     assert_eq!(cluster.responses.remove(&pending), Some(renewed));
 }
 
+#[test]
+fn keep_alive_follows_a_new_leader_without_waiting_for_the_old_one() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let old = cluster.leader();
+    let follower = old % 3 + 1;
+    let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 7 });
+    assert!(cluster.call(old, grant).is_ok());
+
+    let renewal = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 });
+    let pending = cluster.submit(follower, renewal);
+    cluster.isolated.insert(old);
+    let new = cluster.leader();
+    cluster.advance(TICK_MS);
+
+    let leaders: Vec<u64> = cluster.node(follower).forwards.iter().map(|f| f.leader.0).collect();
+    assert_eq!(leaders, [old, new]);
+    let renewed = cluster.serve_forward(follower);
+    assert!(matches!(&renewed, Ok(Response::LeaseKeepAlive(r)) if r.ttl == 60), "{renewed:?}");
+    assert_eq!(cluster.responses.remove(&pending), Some(renewed));
+}
+
 /// More leases expire than can be revoked concurrently. A client revokes one that is still queued
 /// and grants a new lease with the same ID. The queued expiry must not revoke the new lease.
 #[test]
