@@ -82,7 +82,7 @@ fn key_range(parsed: &Parsed) -> Result<(Bytes, Bytes), Exit> {
     parsed.refuse_args_after(2)?;
     if parsed.is_switch_value(1) && !parsed.is_true("range") {
         return Err(Exit::arguments(
-            "true or false after a flag would be the range end; write --FLAG=true or --FLAG=false",
+            "a boolean after a flag would be the range end; write --FLAG=true or --FLAG=false",
         ));
     }
 

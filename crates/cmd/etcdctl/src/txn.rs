@@ -271,9 +271,14 @@ fn request(
     // A shell would join `/a/"b c"` or `/a/b\ c` into one key. Here they are the ends of a range.
     if let ("del", [key, _]) = (name, &parsed.args[..])
         && (key.ends_with(b"\\") || key.contains(&b'"') || key.contains(&b'\''))
+        && line.bytes.split(u8::is_ascii_whitespace).any(|unquoted| unquoted == key)
         && !parsed.is_true("range")
     {
         return Err(line.refused("put the whole key in quotes, or add --range to delete a range"));
+    }
+
+    if name != "put" && parsed.is_switch_value(1) && !parsed.is_true("range") {
+        return Err(line.refused("a flag takes its value after =, as in --prev-kv=true"));
     }
 
     let op = match name {
@@ -315,7 +320,8 @@ pub fn words(line: &[u8]) -> Result<Vec<OsString>, &'static str> {
                 // A shell would read `key="a b"` as one word.
                 let is_unpaired = |quote: &u8| word.iter().filter(|b| *b == quote).count() % 2 == 1;
                 let unpaired = [b'"', b'\''].into_iter().find(is_unpaired);
-                if unpaired.is_some() && unpaired == open_quote {
+                if unpaired == open_quote && unpaired.is_some_and(|quote| word.ends_with(&[quote]))
+                {
                     return Err("a quote begins inside a word; put the whole word in quotes");
                 }
                 open_quote = unpaired.or(open_quote);
@@ -344,6 +350,7 @@ mod tests {
     fn lines_split_at_whitespace_outside_quotes() {
         assert_eq!(words(b"put \"a b\" 'c \"d'  e").unwrap(), ["put", "a b", "c \"d", "e"]);
         assert_eq!(words(br#"put it's {"a":1}"#).unwrap(), ["put", "it's", r#"{"a":1}"#]);
+        assert_eq!(words(b"put o'brien it's").unwrap(), ["put", "o'brien", "it's"]);
     }
 
     #[test]
@@ -366,6 +373,7 @@ mod tests {
             r#"put greeting="hello world""#,
             r#"del /share/"old report""#,
             r"del /share/old\ report",
+            "del /a --prev-kv yes",
         ] {
             let exit = read(format!("\nget k\n{line}\n\n\n")).unwrap_err();
             let start = format!("invalid txn line 3: {line} (");
@@ -376,6 +384,8 @@ mod tests {
             let exit = read(format!("{line}\n\n\n\n")).unwrap_err();
             assert!(exit.error.unwrap().starts_with("invalid txn line 1: "), "{line}");
         }
+
+        assert!(read("\ndel \"/u/o'brien\" /u/p\n\n\n".into()).is_ok());
 
         let clean = "ver(\"k\") = \"0\"\n\nput k v\n\n\n";
         assert_eq!(read(format!("\u{feff}{}", clean.replace('\n', "\r\n"))), read(clean.into()));

@@ -122,7 +122,7 @@ pub struct Parsed {
     pub args: Vec<Vec<u8>>,
     /// Number of positional arguments before `--`, if it was present.
     pub before_dash: Option<usize>,
-    /// Indexes of the positional arguments that are `true` or `false` right after a switch.
+    /// Indexes of the positional arguments that are booleans right after a switch.
     switch_values: Vec<usize>,
 }
 
@@ -198,21 +198,23 @@ impl Parsed {
     /// # Errors
     /// Exits with code 128, naming the first such argument.
     pub fn refuse_args_in(&self, mut indexes: Range<usize>) -> Result<(), Exit> {
-        let has_meaning = |index: &usize| match &self.args[*index][..] {
-            b"true" | b"True" => !self.is_switch_value(*index),
-            arg => !arg.is_empty(),
-        };
+        let switch_value =
+            |index: usize| boolean(&self.args[index]).filter(|_| self.is_switch_value(index));
+        let has_meaning =
+            |index: &usize| !self.args[*index].is_empty() && switch_value(*index) != Some(true);
         let Some(index) = indexes.find(has_meaning) else { return Ok(()) };
 
-        let remedy = match &self.args[index][..] {
-            b"false" | b"False" => "to turn a flag off, write --FLAG=false",
-            _ => "put a value that has spaces in quotes, and separate a flag's items with commas",
+        let remedy = match switch_value(index) {
+            Some(_) => "to turn a flag off, write --FLAG=false",
+            None => {
+                "put a value that has spaces in quotes, and separate a flag's items with commas"
+            }
         };
         let arg = gocompat::quote(&self.args[index]);
         Err(Exit::arguments(format!("unexpected argument {arg}; {remedy}")))
     }
 
-    /// Returns whether a positional argument is `true` or `false` right after a boolean flag, which
+    /// Returns whether a positional argument is a boolean, such as `yes`, right after a switch, which
     /// takes a value only after `=`.
     pub fn is_switch_value(&self, index: usize) -> bool {
         self.switch_values.contains(&index)
@@ -240,8 +242,14 @@ impl Parsed {
     }
 }
 
-/// The booleans that scripts write after a switch. Ansible capitalizes them.
-const BOOLEANS: [&str; 4] = ["true", "false", "True", "False"];
+/// Reads the booleans that scripts write after a switch. Single letters are more likely keys.
+fn boolean(word: &[u8]) -> Option<bool> {
+    match &word.to_ascii_lowercase()[..] {
+        b"true" | b"yes" | b"on" | b"1" => Some(true),
+        b"false" | b"no" | b"off" | b"0" => Some(false),
+        _ => None,
+    }
+}
 
 const HELP: &Flag = &Flag::switch("help", "").short('h');
 
@@ -286,7 +294,7 @@ pub fn parse(flags: &[&'static Flag], args: &[OsString]) -> Result<Parsed, Strin
 
         let is_switch = args.len() == remaining && !text.contains('=');
         let next = args.as_slice().first();
-        if is_switch && next.is_some_and(|next| BOOLEANS.iter().any(|word| next == word)) {
+        if is_switch && next.is_some_and(|next| boolean(next.as_bytes()).is_some()) {
             parsed.switch_values.push(parsed.args.len());
         }
     }
@@ -468,6 +476,8 @@ mod tests {
         let is_accepted = |args: &[&str]| read(args).unwrap().refuse_args_after(1).is_ok();
 
         assert!(is_accepted(&["a", "", "--prefix", "true"]));
+        assert!(is_accepted(&["a", "--prefix", "TRUE"]));
+        assert!(read(&["a", "--prefix", "1"]).unwrap().is_switch_value(1));
         for args in [
             &["a", "b"][..],
             &["a", "true"],
