@@ -107,7 +107,8 @@ impl Repository {
         self
     }
 
-    /// Makes each request fail after `timeout`, unless an earlier call has set a shorter one.
+    /// Makes each request that transfers no object fail after `timeout`, unless an earlier call has
+    /// set a shorter one.
     pub fn with_timeout(mut self, timeout: Duration) -> Repository {
         self.timeout = self.timeout.min(timeout);
         self
@@ -150,8 +151,21 @@ impl Repository {
         self.runtime.as_ref().expect("only `drop` takes the runtime")
     }
 
-    /// Waits for a request, or until the caller cancels.
+    /// Waits for a request, or until the timeout passes or the caller cancels.
     fn wait<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
+        self.wait_at_most(self.timeout, request)
+    }
+
+    /// Waits for data, whose time depends on the link. The store's client ends a stalled transfer.
+    fn wait_for_transfer<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
+        self.wait_at_most(Duration::MAX, request)
+    }
+
+    fn wait_at_most<T>(
+        &self,
+        timeout: Duration,
+        request: impl Future<Output = T>,
+    ) -> Result<T, Error> {
         let mut request = std::pin::pin!(request);
         let started = Instant::now();
 
@@ -160,8 +174,7 @@ impl Repository {
                 if let Ok(result) = tokio::time::timeout(CANCELLATION_POLL, &mut request).await {
                     return Ok(result);
                 }
-                if started.elapsed() >= self.timeout {
-                    let timeout = self.timeout;
+                if started.elapsed() >= timeout {
                     return Err(Error::Store(format!(
                         "{} did not respond in {timeout:?}",
                         self.url
@@ -301,7 +314,7 @@ impl ObjectStore for Repository {
             parts: JoinSet::new(),
         };
         let result = contents(&mut upload)
-            .and_then(|()| self.wait(upload.finish()).map_err(io::Error::other)?);
+            .and_then(|()| self.wait_for_transfer(upload.finish()).map_err(io::Error::other)?);
 
         if let Err(e) = result {
             upload.abort();
@@ -461,7 +474,7 @@ impl Read for Download<'_> {
             self.request_more();
             let Some((len, request)) = self.requests.pop_front() else { return Ok(0) };
 
-            let response = self.repository.wait(request).map_err(io::Error::other)?;
+            let response = self.repository.wait_for_transfer(request).map_err(io::Error::other)?;
             self.chunk = match response.map_err(|_| io::Error::other(Error::Canceled))? {
                 Ok(chunk) if chunk.len() as u64 == len => chunk,
                 Ok(_) => return Err(io::ErrorKind::UnexpectedEof.into()),

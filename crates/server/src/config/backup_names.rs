@@ -41,7 +41,8 @@ impl BackupUrls {
     /// Returns whether an unknown file key or variable sounds like it should protect the backup.
     pub fn suggests_key(self, name: &str) -> bool {
         let name = super::keys::normalize(name);
-        let names_key = ["recipient", "crypt", "keyfile"].iter().any(|word| name.contains(word));
+        let names_key =
+            ["recipient", "crypt", "keyfile", "passphrase"].iter().any(|word| name.contains(word));
         self.has_backup && name.starts_with("backup") && names_key
     }
 }

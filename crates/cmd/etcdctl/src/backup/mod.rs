@@ -119,7 +119,7 @@ fn temp_parent(call: &Call) -> PathBuf {
     }
 }
 
-/// Opens the store that the first argument names. A given `--command-timeout` limits each request.
+/// Opens the store that the first argument names. A given `--command-timeout` limits each listing.
 fn repository(call: &Call) -> Result<Repository, Error> {
     let repository = Repository::open(&call.arg(0))?;
     Ok(match crate::globals::given_timeout(&call.parsed) {
