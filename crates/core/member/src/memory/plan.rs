@@ -105,12 +105,16 @@ impl Config {
 impl<T> Member<T> {
     /// Adopts a new memory limit. Queues that exceed their new bounds drain; nothing is dropped.
     pub(crate) fn on_memory_limit(&mut self, plan: MemoryPlan) {
-        let max_index_bytes = self.config.tuning.max_index_bytes.max(plan.index());
+        // A further change does not prolong the time in which the index may exceed its share.
+        let old_index_bytes = self.config.tuning.max_index_bytes;
+        let grace = self.followed_memory.filter(|(old, _)| old.index() < old_index_bytes);
+        let since_ms = grace.map_or(self.now_ms, |(_, since_ms)| since_ms);
+
         self.config.fit_memory(plan);
-        self.config.tuning.max_index_bytes = max_index_bytes;
+        self.config.tuning.max_index_bytes = old_index_bytes.max(plan.index());
 
         self.backpressure.resize(&self.config.tuning, self.config.max_unwritten_bytes);
-        self.followed_memory = Some((plan, self.now_ms));
+        self.followed_memory = Some((plan, since_ms));
     }
 
     /// Passes the followed memory limit on to the key index, and to the store when no apply job has

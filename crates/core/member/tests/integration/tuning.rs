@@ -121,7 +121,7 @@ fn bounds_follow_the_memory_limit_in_both_directions() {
     }
 
     // The key index has 2.5 MB, and may take 3/8 of the limit.
-    for (limit, seconds, fits) in [(4 << 20, 20, true), (4 << 20, 31, false), (1 << 30, 20, true)] {
+    for (limit, seconds, fits) in [(4 << 20, 20, true), (5 << 20, 11, false), (1 << 30, 20, true)] {
         driver.handle(member::Input::MemoryLimit(member::memory::MemoryPlan { limit }));
         for _ in 0..seconds * 1000 / TICK_MS {
             driver.advance(TICK_MS);
