@@ -3,7 +3,7 @@
 //!
 //! A large unary response is converted one chunk at a time, as the client reads it. It thus needs
 //! hardly more memory than the gRPC response, and a large range is still read in parts. A message
-//! of a stream is always one HTTP chunk, because clients such as etcd3gw parse each chunk alone.
+//! of a stream is one HTTP chunk if it fits in memory, because clients such as etcd3gw parse each chunk alone.
 
 use super::encode::JsonEncoder;
 use super::error::{JSON, error_line, error_response, stream_error_response};
@@ -11,7 +11,7 @@ use super::json::escape_html;
 use bytes::{Buf as _, Bytes, BytesMut};
 use grpc::Owner;
 use grpc::handler::{Body, MethodType, PREFIX_LEN, StreamingBody};
-use grpc::memory::{Reservation, guarded};
+use grpc::memory::{Purpose, Reservation, guarded};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::{Body as _, Frame};
@@ -124,12 +124,20 @@ impl JsonBody {
             return Poll::Ready(Ok(Some(part)));
         }
 
+        // If the line does not fit in memory, send it in pieces, which most clients can read.
+        let bytes = self.line.len() + part.len();
+        if !is_complete && self.line_memory.hold(Purpose::Transit, bytes).is_err() {
+            let _released = self.line_memory.take();
+            let piece =
+                if self.line.is_empty() { part } else { std::mem::replace(&mut self.line, part) };
+            return Poll::Ready(Ok(Some(piece)));
+        }
+
         self.line.extend_from_slice(&part);
         if is_complete {
             let _released = self.line_memory.take();
             return Poll::Ready(Ok(Some(std::mem::take(&mut self.line))));
         }
-        self.line_memory.hold_response(self.line.len())?;
 
         // Converting a part takes about a millisecond, so let other connections run.
         cx.waker().wake_by_ref();
