@@ -779,7 +779,6 @@ async fn use_token_beyond_ttl(side: &ScriptSession, token: &str, start: Instant)
     true
 }
 
-/// Using a simple token refreshes its TTL. Changing the user's password invalidates the token.
 /// After a restore, Patroni presents a token whose index the new history has not reached.
 #[tokio::test]
 async fn token_from_another_history_is_refused_without_waiting_for_its_index() {
@@ -803,6 +802,7 @@ async fn token_from_another_history_is_refused_without_waiting_for_its_index() {
     assert!(refused.cancel_reason.contains("invalid auth token"), "{refused:?}");
 }
 
+/// Using a simple token refreshes its TTL. Changing the user's password invalidates the token.
 #[tokio::test]
 async fn simple_tokens_expire_when_idle_or_on_password_change() {
     oxetcd_e2e::long_test!();

@@ -179,14 +179,16 @@ fn mask_keeping_hints(text: &str) -> String {
     mask_output(&text.replace("hint: ", "hint> "), &[])
 }
 
-/// Replaces a date or number with a placeholder.
+/// Replaces a date, number or unit of size with a placeholder.
 fn normalize_word(word: &str) -> String {
     let is_date =
         word.len() > 10 && word.starts_with("20") && word.contains('T') && word.contains('-');
     let bare = word.trim_end_matches([';', ',', '.', ')']);
     match () {
         () if is_date => "DATE".to_owned(),
-        () if !bare.is_empty() && bare.bytes().all(|b| b.is_ascii_digit()) => {
+        // The size of a file depends on how many flushes have left free pages in it.
+        () if matches!(bare, "kB" | "MB") => word.replace(bare, "B"),
+        () if !bare.is_empty() && bare.replacen('.', "", 1).bytes().all(|b| b.is_ascii_digit()) => {
             word.replace(bare, "N")
         }
         () => word.to_owned(),

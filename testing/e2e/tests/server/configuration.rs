@@ -810,12 +810,11 @@ async fn without_fsync_nothing_is_synced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backend_batch_limit_triggers_commits() {
     let dir = TempDir::new("batch");
-    let server = start_server(&dir, &["--backend-batch-limit=10"]);
+    let server = start_server(&dir, &["--backend-batch-limit=10", "--backend-batch-interval=5s"]);
     let client = Wire::connect(&server.client_url()).await;
     let commits = || metric(&server, "etcd_disk_backend_commit_duration_seconds_count");
     let (before, start) = (commits(), Instant::now());
-    // Estimate how many backend commits would happen without `--backend-batch-limit`. The default
-    // is one every 5 s, or after 16 MB of changes.
+    // Estimate how many backend commits would happen without `--backend-batch-limit`.
     let by_default = || start.elapsed().as_secs_f64() / 5.0 + 1.0;
     for n in 0.. {
         put(&client, "k", &n.to_string()).await.expect("put failed");
