@@ -60,6 +60,9 @@ pub struct Config {
     /// How long a call waits for a connection before it fails with `Unavailable`. If `None`, it
     /// waits until its deadline.
     pub connect_wait: Option<Duration>,
+    /// Whether to also use an oxetcd member that has not caught up since its start. It has no
+    /// leader, or old data, so this is for tools that diagnose or recover a cluster.
+    pub reaches_unready: bool,
     /// Maximum request size, in bytes.
     pub send_bytes_max: usize,
     /// Maximum response size, in bytes.
@@ -88,6 +91,7 @@ impl Default for Config {
             keepalive_timeout: Duration::from_secs(6),
             keepalive_idle: false,
             connect_wait: None,
+            reaches_unready: false,
             send_bytes_max: SEND_BYTES_MAX,
             recv_bytes_max: i32::MAX as usize,
             user: None,

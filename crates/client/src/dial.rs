@@ -11,7 +11,7 @@ use crate::client::{FOREVER, deadline_after};
 use crate::config::{Address, Config, TlsClient};
 use crate::health::Health;
 use hyper_util::rt::TokioIo;
-use oxetcd_net::BoxedIo;
+use oxetcd_net::{BoxedIo, DIAGNOSIS_WINDOW_BYTES};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use std::future::{Ready, ready};
@@ -286,8 +286,9 @@ fn endpoint(address: &Address, config: &Config) -> Endpoint {
     // characters that a URI authority cannot.
     let uri = Uri::builder().scheme("http").authority(authority).path_and_query("/").build();
     let uri = uri.unwrap_or_else(|_| Uri::from_static("http://localhost"));
+    let window = if config.reaches_unready { DIAGNOSIS_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
     let endpoint = Endpoint::from(uri)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_stream_window_size(window)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         // Data that was in flight when a call was canceled counts as a stream error. By default, h2
         // closes a connection after 1,024 of those, which would fail all its other calls.

@@ -278,6 +278,7 @@ const SNAPSHOT: Command = Command {
         Command {
             usage: "save <filename>",
             short: "Stores an etcd node backend snapshot to a given file",
+            flags: snapshot::SAVE_FLAGS,
             run: Some(snapshot::save),
             ..Command::EMPTY
         },

@@ -169,7 +169,7 @@ impl Ctl {
     /// # Errors
     /// Fails on invalid flags. The order of the checks and the exit codes match Go's etcdctl.
     pub fn open(call: &mut Call) -> Result<Ctl, Exit> {
-        Ctl::open_logging_as(call, LOGGER)
+        Ctl::set_up(call, Some(LOGGER), Client::connect)
     }
 
     /// Like `open`, for commands that inspect individual members and must work without a leader.
@@ -179,7 +179,7 @@ impl Ctl {
     /// # Errors
     /// Fails like [`Ctl::open`], except when the login times out or there is no leader.
     pub fn open_lenient(call: &mut Call) -> Result<Ctl, Exit> {
-        Ctl::set_up_lenient(call, Some(LOGGER))
+        Ctl::set_up(call, Some(LOGGER), connect_leniently)
     }
 
     /// Like `open_lenient`, but does not log failed attempts. For commands that report unreachable
@@ -188,36 +188,38 @@ impl Ctl {
     /// # Errors
     /// Fails like `open_lenient`.
     pub fn open_quiet(call: &mut Call) -> Result<Ctl, Exit> {
-        Ctl::set_up_lenient(call, None)
+        Ctl::set_up(call, None, connect_leniently)
     }
 
-    /// Like `open_quiet`, but never logs in. For commands that send the password themselves.
+    /// Like `open_quiet`, but also reaches members that have not caught up since their start.
+    ///
+    /// # Errors
+    /// Fails like `open_lenient`.
+    pub fn open_diagnosing(call: &mut Call) -> Result<Ctl, Exit> {
+        Ctl::set_up(call, None, |config| {
+            connect_leniently(Config { reaches_unready: true, ..config })
+        })
+    }
+
+    /// Like `open_diagnosing`, but never logs in. For commands that send the password themselves.
     ///
     /// # Errors
     /// Fails on invalid flags.
     pub fn open_without_login(call: &mut Call) -> Result<Ctl, Exit> {
-        Ctl::set_up(
-            call,
-            None,
-            |config| async move { Client::new(&Config { user: None, ..config }) },
-        )
-    }
-
-    fn set_up_lenient(call: &mut Call, logger: Option<&'static str>) -> Result<Ctl, Exit> {
-        Ctl::set_up(call, logger, |config| async move {
-            match Client::connect(config.clone()).await {
-                Err(e) if e.is_timeout() || e.is(&api::Error::NoLeader) => Client::new(&config),
-                outcome => outcome,
-            }
+        Ctl::set_up(call, None, |config| async move {
+            Client::new(&Config { user: None, reaches_unready: true, ..config })
         })
     }
 
-    /// Like `open`, but logs failed attempts under the name `logger`.
+    /// Like `open`, for `snapshot save`, which logs under another name and has `--allow-stale`.
     ///
     /// # Errors
     /// Fails like [`Ctl::open`].
-    pub fn open_logging_as(call: &mut Call, logger: &'static str) -> Result<Ctl, Exit> {
-        Ctl::set_up(call, Some(logger), Client::connect)
+    pub fn open_for_snapshot(call: &mut Call) -> Result<Ctl, Exit> {
+        let reaches_unready = call.parsed.is_true("allow-stale");
+        Ctl::set_up(call, Some("client"), |config| {
+            Client::connect(Config { reaches_unready, ..config })
+        })
     }
 
     fn set_up<F: Future<Output = Result<Client, Error>>>(
@@ -567,6 +569,14 @@ fn discover(
 
     let records = records.recv_timeout(timeout.unwrap_or(NO_TIMEOUT)).map_err(|_| timed_out)?;
     records.map_err(Exit::error)
+}
+
+/// Connects, but defers a login that fails for lack of a leader.
+async fn connect_leniently(config: Config) -> Result<Client, Error> {
+    match Client::connect(config.clone()).await {
+        Err(e) if e.is_timeout() || e.is(&api::Error::NoLeader) => Client::new(&config),
+        outcome => outcome,
+    }
 }
 
 /// Returns the endpoints discovered through `--discovery-srv`, or `--endpoints` if there are none.

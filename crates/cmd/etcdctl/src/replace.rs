@@ -93,7 +93,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
 
     // Find the old member, which an earlier run may have removed already.
-    let ctl = Ctl::open_quiet(call)?;
+    let ctl = Ctl::open_diagnosing(call)?;
     let members = ctl.block_on(list(&ctl.timed())).map_err(rpc_error)?;
     let old = find_old(&members, &target, &urls).map_err(Exit::error)?;
     if old.is_none() {

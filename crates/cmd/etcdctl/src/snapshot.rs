@@ -4,13 +4,18 @@
 use crate::globals::Ctl;
 use crate::log;
 use cli::progress::Progress;
-use cli::{Call, Exit, eprint_line, print};
+use cli::{Call, Exit, Flag, eprint_line, print};
 use client::snapshot::{self, SavedSnapshot};
 use client::{Client, SaveError};
 use gocompat::log_string;
 use std::fs::File;
 use std::path::Path;
 use std::time::Instant;
+
+pub const SAVE_FLAGS: &[Flag] = &[Flag::switch(
+    "allow-stale",
+    "Also save from a restarted member that finds no leader, whose data may be old",
+)];
 
 /// Runs `snapshot save FILE`.
 pub fn save(call: &mut Call) -> Result<(), Exit> {
@@ -19,7 +24,7 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
     }
     let path = call.arg(0);
 
-    let ctl = Ctl::open_logging_as(call, "client")?;
+    let ctl = Ctl::open_for_snapshot(call)?;
     let endpoints = ctl.client.endpoints().to_vec();
     let [endpoint] = endpoints.as_slice() else {
         let all = endpoints.join(" ");

@@ -34,7 +34,7 @@ use tonic::Status;
 /// recommends propagating at least this much.
 const TRACE_MAX: usize = 512;
 
-const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+pub(crate) const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Server state shared by all calls on a network thread.
 pub struct ServerState<M> {

@@ -64,11 +64,23 @@ impl<M: MemberApi> ServerState<M> {
     }
 
     /// Makes a gRPC call in process, with the same checks, limits and metrics as any other call.
+    /// It waits while the member is hidden from ordinary clients.
     pub async fn call(
         self: &Arc<Self>,
         conn: &ConnectionInfo,
         request: Request<RequestBody>,
     ) -> Response<Body> {
+        if let Some(visible) = self.services.member.until_visible() {
+            let mut stop = self.stop.clone();
+            tokio::select! {
+                () = visible => {}
+                _ = stop.wait_for(|stop| *stop) => {
+                    let stopped = crate::services::status(&api::Error::Stopped);
+                    return crate::response_body::error_response(http::StatusCode::OK, dispatch::GRPC, &stopped);
+                }
+            }
+        }
+
         let Ok(response) = dispatch::grpc(self, conn, request, std::convert::identity).await;
         response
     }

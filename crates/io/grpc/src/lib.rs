@@ -51,6 +51,7 @@ mod services;
 mod slow_log;
 mod spans;
 mod streams;
+mod unready;
 mod usage;
 mod watch_ledger;
 

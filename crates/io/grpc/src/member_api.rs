@@ -157,6 +157,10 @@ pub trait MemberApi: Send + Sync + 'static {
     fn write_revoked(&self, principal: Principal, key: Bytes) -> BoxFuture<'static, api::Error>;
     /// Returns a channel whose value is `true` while the member knows a leader.
     fn leader_known(&self) -> watch::Receiver<bool>;
+    /// If the member is still hidden from ordinary clients, returns the wait until it is not.
+    fn until_visible(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
     /// Returns whether the member has just started and may not know the leader yet. Go etcd does
     /// not serve clients during this phase.
     fn is_starting(&self) -> bool;

@@ -381,7 +381,19 @@ impl<M: MemberApi> Server<M> {
             secured = security.accept(stream, &self.handshakes, &mut memory) => secured,
             _ = stop.wait_for(|stop| *stop) => return,
         };
-        let Some(Secured { io: stream, conn }) = secured else { return };
+        let Some(Secured { io: mut stream, conn }) = secured else { return };
+
+        if matches!(protocols, Protocols::All | Protocols::Grpc)
+            && let Some(visible) = self.state.services.member.until_visible()
+        {
+            let admitted = tokio::select! {
+                () = std::future::poll_fn(|cx| owner.poll_closed(cx)) => return,
+                admitted = Box::pin(crate::unready::admit(stream, visible)) => admitted,
+                _ = stop.wait_for(|stop| *stop) => return,
+            };
+            let Some(admitted) = admitted else { return };
+            stream = admitted;
+        }
 
         // Go etcd serves TLS connections with net/http, which does not limit pings.
         let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());

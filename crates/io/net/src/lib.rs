@@ -11,6 +11,10 @@ pub use tunnel::{http_connect, proxy_authorization, socks5_connect};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
+/// The HTTP/2 stream window by which a client asks to reach a member that has not caught up. Unlike
+/// a header, a setting arrives before the server's preface, and every server accepts it.
+pub const DIAGNOSIS_WINDOW_BYTES: u32 = (1 << 20) + 2379;
+
 /// A byte stream: TCP or a Unix socket, with or without TLS.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}

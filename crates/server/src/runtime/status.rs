@@ -29,6 +29,8 @@ pub struct Status {
     /// Whether the member has applied the attributes entry that it proposes at startup, and
     /// therefore everything that was committed while it was down.
     caught_up: AtomicBool,
+    /// Whether ordinary clients are served: once the member has caught up, and always by a replica.
+    visible: watch::Sender<bool>,
     /// When the member had loaded its data and could first hear from a leader.
     loaded_at: Instant,
     /// Whether this member has been removed from the cluster.
@@ -56,6 +58,7 @@ impl Status {
             is_replica: member.is_replica(),
             healthy: watch::Sender::new(true),
             caught_up: AtomicBool::new(false),
+            visible: watch::Sender::new(member.is_replica()),
             loaded_at: Instant::now(),
             removed: AtomicBool::new(false),
             can_read_locally: AtomicBool::new(false),
@@ -178,7 +181,17 @@ impl Status {
 
     /// Records that the member has caught up after startup. Returns `true` the first time.
     pub fn mark_caught_up(&self) -> bool {
-        !self.caught_up.swap(true, Ordering::AcqRel)
+        let is_first = !self.caught_up.swap(true, Ordering::AcqRel);
+        self.visible.send_replace(true);
+        is_first
+    }
+
+    /// See [`grpc::MemberApi::until_visible`].
+    pub fn until_visible(&self) -> Option<impl Future<Output = ()> + use<>> {
+        let mut visible = (!*self.visible.borrow()).then(|| self.visible.subscribe())?;
+        Some(async move {
+            let _ = visible.wait_for(|is_visible| *is_visible).await;
+        })
     }
 
     /// Returns whether the member has just started and may not have heard from the leader yet.
@@ -189,9 +202,9 @@ impl Status {
     /// Waits until this member has caught up after startup and may serve from local state. Returns
     /// `false` after the request timeout.
     ///
-    /// A member without a leader cannot catch up, so Go etcd never serves. Here, the wait returns
-    /// `true` once such a member has had its data loaded for one request timeout, and the caller
-    /// serves stale data. The time spent loading is excluded, because a member with a large
+    /// Only a replica's clients and diagnosing tools get here before that. Without a leader, the
+    /// wait returns `true` once the member has had its data loaded for one request timeout, and the
+    /// caller serves stale data. The time spent loading is excluded, because a member with a large
     /// database would otherwise give up before the leader could reach it.
     pub async fn catch_up(&self) -> bool {
         let started = Instant::now();

@@ -12,7 +12,10 @@ use oxetcd_e2e::script::random;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use prost::Message as _;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::PathBuf;
+use std::time::Duration;
 
 async fn check_leader_failover(binaries: &[PathBuf]) {
     let dir = TempDir::for_cluster("cluster");
@@ -400,12 +403,12 @@ async fn restarted_member_serves_only_after_catching_up() {
     }
 }
 
-/// Go etcd serves nothing in this state, so its data cannot be read until a quorum returns.
 #[test]
-fn member_restarted_without_a_quorum_serves_only_serializable_reads() {
+fn member_restarted_without_a_quorum_is_hidden_from_ordinary_clients() {
     let dir = TempDir::for_cluster("restart-alone");
     let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 2], dir.path(), &[]);
-    let etcdctl = Etcdctl::new(&cluster.url(0));
+    let (url, other_url) = (cluster.url(0), cluster.url(1));
+    let etcdctl = Etcdctl::new(&url);
     etcdctl.ok("put k v");
 
     // Member 0 stops gracefully, because a crash could lose its commit index and hide the put.
@@ -413,6 +416,37 @@ fn member_restarted_without_a_quorum_serves_only_serializable_reads() {
     cluster.stop(0);
     let _restarted = cluster.launch(0).spawn();
 
-    assert_eq!(etcdctl.ok("get k --consistency=s"), "k\nv\n");
-    etcdctl.fails("get k --command-timeout=1s", "deadline exceeded");
+    // This succeeds only when the member has given up waiting for a leader.
+    let save = format!("snapshot save {}", dir.join("saved.db").display());
+    etcdctl.ok(&format!("{save} --allow-stale"));
+    etcdctl.fails(&format!("{save} --command-timeout=3s"), "deadline exceeded");
+    etcdctl.fails("get k --consistency=s --command-timeout=1s", "deadline exceeded");
+
+    let request = |text: &str| {
+        let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
+        stream.write_all(text.as_bytes()).unwrap();
+        stream
+    };
+    let start_of = |mut stream: &TcpStream, timeout: Duration| {
+        let mut start = [0; 12];
+        stream.set_read_timeout(Some(timeout)).unwrap();
+        stream.read_exact(&mut start).ok().map(|()| start)
+    };
+    let (brief, long) = (Duration::from_millis(300), Duration::from_secs(60));
+
+    let range = r#"{"key":"aw==","serializable":true}"#;
+    let json = request(&format!(
+        "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{range}",
+        range.len()
+    ));
+    let http2 = request("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
+    let probe = request("GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    assert_eq!(start_of(&probe, long), Some(*b"HTTP/1.1 200"));
+    assert_eq!((start_of(&json, brief), start_of(&http2, brief)), (None, None));
+
+    // The clients that have waited are served once there is a quorum.
+    cluster.start(1);
+    Etcdctl::new(&other_url).ok("get k");
+    assert_eq!(start_of(&json, long), Some(*b"HTTP/1.1 200"));
+    assert!(start_of(&http2, long).is_some());
 }

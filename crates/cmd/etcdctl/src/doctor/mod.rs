@@ -357,7 +357,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::arguments("check doctor command accepts no arguments"));
     }
 
-    let ctl = Ctl::open_quiet(call)?;
+    let ctl = Ctl::open_diagnosing(call)?;
     if !matches!(ctl.display.format, Format::Simple | Format::Json) {
         return Err(Exit::feature("check doctor supports only the simple and json output formats"));
     }

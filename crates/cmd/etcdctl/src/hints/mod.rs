@@ -283,7 +283,7 @@ impl Probe {
                     probe.cause = refine_cause(&failure.cause, protocol, context.uses_tls());
                 }
             }
-            Cause::NoResponse | Cause::Rejected { .. } if rpc::needs_status(&failure.cause) => {
+            cause if rpc::needs_status(cause) => {
                 let anonymous = status(context, &failure.endpoint, false).await;
                 let needs_user = anonymous.as_ref().is_err_and(|e| e.is(&api::Error::UserEmpty));
                 probe.responds = needs_user || anonymous.is_ok();
@@ -328,6 +328,7 @@ async fn status(
         token: if authenticated { context.config.token.clone() } else { None },
         observer: None,
         failures: Failures::default(),
+        reaches_unready: true,
         ..context.config.clone()
     };
 
@@ -342,6 +343,7 @@ async fn status(
 fn hint(context: &HintContext, endpoint: &str, probe: &Probe) -> Option<String> {
     match &probe.cause {
         Cause::NoResponse | Cause::Rejected { .. } => rpc::hint(context, probe),
+        Cause::PrefaceTimeout(_) if probe.responds => Some(rpc::unready_hint(context)),
         cause if context.prefix.is_empty() => Some(connection::hint(context, endpoint, cause)),
         // A mirror's destination is an argument, and `--endpoints` is its source.
         cause => Some(

@@ -11,7 +11,7 @@ const REQUEST_BYTES_DEFAULT: u64 = 3 << 19;
 /// Returns whether the member's status is needed to explain this failure.
 pub fn needs_status(cause: &Cause) -> bool {
     match cause {
-        Cause::NoResponse => true,
+        Cause::NoResponse | Cause::PrefaceTimeout(_) => true,
         Cause::Rejected { message, .. } => {
             is_leaderless(message) || message == E::NoSpace.message()
         }
@@ -34,6 +34,19 @@ pub fn hint(context: &HintContext, probe: &Probe) -> Option<String> {
         }
         _ => Some(slow_command(context, probe).unwrap_or_else(|| timeout_hint(context, probe))),
     }
+}
+
+/// Returns the hint for a member that responds to a probe, but is hidden from ordinary clients.
+pub fn unready_hint(context: &HintContext) -> String {
+    let save = match context.command.as_str() {
+        "snapshot save" => ". To save the data that it has, add --allow-stale",
+        _ => "",
+    };
+    format!(
+        "this member is running, but serves no client until it has caught up with a leader; to see \
+         what it waits for, run: {}{save}",
+        context.command_line("check doctor")
+    )
 }
 
 /// Returns the hint for a timeout of a command whose duration grows with the size of the database.

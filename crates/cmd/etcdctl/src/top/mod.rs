@@ -55,7 +55,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let interval = gocompat::clamp(call.parsed.nanoseconds("interval")).max(INTERVAL_MIN);
     let is_once = call.parsed.is_true("once") || !std::io::stdout().is_terminal();
 
-    let ctl = Ctl::open_quiet(call)?;
+    let ctl = Ctl::open_diagnosing(call)?;
     if ctl.display.format != Format::Simple {
         return Err(Exit::feature("top supports only the simple output format"));
     }

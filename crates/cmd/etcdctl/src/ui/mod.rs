@@ -83,7 +83,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         .map_err(|_| Exit::arguments("--port must be between 0 and 65535"))?;
     let is_writable = call.parsed.is_true("write");
 
-    let ctl = Ctl::open_quiet(call)?;
+    let ctl = Ctl::open_diagnosing(call)?;
     // The page explains failed endpoints.
     crate::hints::suppress();
 

@@ -437,6 +437,10 @@ impl grpc::MemberApi for Handler {
         self.shared.status.watch_leader()
     }
 
+    fn until_visible(&self) -> Option<BoxFuture<'static, ()>> {
+        Some(Box::pin(self.shared.status.until_visible()?))
+    }
+
     fn is_starting(&self) -> bool {
         self.shared.status.is_starting()
     }
