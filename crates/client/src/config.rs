@@ -67,6 +67,9 @@ pub struct Config {
     pub send_bytes_max: usize,
     /// Maximum response size, in bytes.
     pub recv_bytes_max: usize,
+    /// Size in bytes of a watch's unread events above which it [pauses](crate::Watch#slow-readers).
+    /// The default is 256 MiB. clientv3 has no limit.
+    pub watch_buffer_bytes: usize,
     /// User name and password, used to fetch a token before the first request.
     pub user: Option<(String, String)>,
     /// An existing auth token to send with requests.
@@ -94,6 +97,7 @@ impl Default for Config {
             reaches_unready: false,
             send_bytes_max: SEND_BYTES_MAX,
             recv_bytes_max: i32::MAX as usize,
+            watch_buffer_bytes: 256 << 20,
             user: None,
             token: None,
             observer: None,

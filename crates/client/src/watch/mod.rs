@@ -37,9 +37,10 @@ use tokio::time::{Sleep, sleep_until};
 /// ```
 ///
 /// # Slow readers
-/// Watches with the same credentials share one gRPC stream. A watch that has more than 4 MiB of
-/// unread events pauses without delaying the others, and resumes once those have been read. It
-/// fails if the events that it has missed were compacted in the meantime.
+/// Watches with the same credentials share one gRPC stream. A watch that has more than
+/// [`watch_buffer_bytes`](crate::Config::watch_buffer_bytes) of unread events pauses without
+/// delaying the others, and resumes once those have been read. It fails if the events that it has
+/// missed were compacted in the meantime.
 pub struct Watch {
     client: Client,
     /// The request for the next subscription, with the keys that the server sees.

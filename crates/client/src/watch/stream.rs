@@ -3,6 +3,7 @@
 use super::watchers::{ALL_WATCHES, Key, Watchers};
 use crate::call::{Method, Route, Stream};
 use crate::client::Client;
+use crate::dial::Connection;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
@@ -30,6 +31,10 @@ const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Time for which a stream that is about to be replaced waits for a progress notification.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which watches wait for an unhealthy member, if a compaction keeps them from moving.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time allowed for finding out whether there was such a compaction.
+const HISTORY_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum age of a connection that is replaced because its member has no leader.
 const REDIAL_AFTER: Duration = Duration::from_secs(1);
 
@@ -79,7 +84,6 @@ impl SharedStreams {
 }
 
 /// What the task of a stream shares with its watches.
-#[derive(Default)]
 struct Shared {
     watchers: Mutex<Watchers>,
     /// Notified when a watch is polled and has no unread response.
@@ -95,7 +99,11 @@ struct Task {
 
 impl Task {
     fn spawn(client: &Client) -> Arc<Task> {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::new(Shared {
+            watchers: Mutex::new(Watchers::new(client.pool.config().watch_buffer_bytes)),
+            reader_waits: Notify::new(),
+            progress_requested: Notify::new(),
+        });
         let driver = Driver { client: client.without_deadline(), shared: shared.clone() };
         let handle = tokio::spawn(driver.run()).abort_handle();
         Arc::new(Task { shared, handle })
@@ -212,9 +220,7 @@ impl Driver {
 
         let result = tokio::select! {
             result = self.receive(&route) => result,
-            () = client.until_replaceable(&route.conn, PROBE_AFTER) => {
-                Ok(Interruption::Disconnected)
-            }
+            () = self.until_worth_moving(&route.conn) => Ok(Interruption::Disconnected),
         };
         self.shared.watchers.lock().disconnect();
 
@@ -229,6 +235,41 @@ impl Driver {
             Err(e) if client.token_source.should_refresh(&e) => Ok(Interruption::StaleToken),
             result => result,
         }
+    }
+
+    /// Completes once another member would serve the watches better than the one behind `conn`.
+    async fn until_worth_moving(&self, conn: &Arc<Connection>) {
+        let mut health = conn.health.subscribe();
+        loop {
+            self.client.until_replaceable(conn, PROBE_AFTER).await;
+            if !self.has_lost_history().await {
+                return;
+            }
+
+            // Only this member can still continue the watches, if it was merely paused.
+            if timeout(RECOVERY_TIMEOUT, health.wait_for(|health| !health.is_bad())).await.is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the healthiest member has compacted a revision that a watch has not seen.
+    async fn has_lost_history(&self) -> bool {
+        let Some((key, revision)) = self.shared.watchers.lock().oldest() else { return false };
+        let key = if key.is_empty() { vec![0].into() } else { key };
+        let read = pb::RangeRequest {
+            key,
+            revision,
+            serializable: true,
+            count_only: true,
+            ..Default::default()
+        };
+
+        // The key already has the namespace's prefix.
+        let mut client = self.client.with_timeout(HISTORY_CHECK_TIMEOUT);
+        client.namespace = None;
+        client.send(read).await.is_err_and(|error| error.is(&api::Error::Compacted))
     }
 
     async fn receive(&self, route: &Route) -> Result<Interruption, Error> {

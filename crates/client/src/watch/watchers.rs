@@ -36,8 +36,6 @@ use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 
-/// Size in bytes of a watch's unread responses above which it accepts no more.
-const UNREAD_BYTES_MAX: usize = 4 << 20;
 /// Time without events after which a watch is advanced by progress that it has not requested.
 /// Before version 3.5.13, Go etcd reports progress even to a watch that is still catching up.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
@@ -47,8 +45,9 @@ pub const ALL_WATCHES: i64 = -1;
 /// Identifies a watch within its [`Watchers`]. Unlike its ID on the server, it never changes.
 pub type Key = u64;
 
-#[derive(Default)]
 pub struct Watchers {
+    /// Size in bytes of a watch's unread responses above which it accepts no more.
+    unread_bytes_max: usize,
     watchers: BTreeMap<Key, Watcher>,
     next_key: Key,
     link: Option<Link>,
@@ -133,6 +132,16 @@ enum Progress {
 }
 
 impl Watchers {
+    pub fn new(unread_bytes_max: usize) -> Watchers {
+        Watchers {
+            unread_bytes_max,
+            watchers: BTreeMap::new(),
+            next_key: 0,
+            link: None,
+            error: None,
+        }
+    }
+
     pub fn add(&mut self, request: pb::WatchCreateRequest) -> Key {
         let key = self.next_key;
         self.next_key += 1;
@@ -164,6 +173,13 @@ impl Watchers {
 
     pub fn next_revision(&self, key: Key) -> i64 {
         self.watchers[&key].request.start_revision
+    }
+
+    /// Returns the key and the next revision of the active watch that is furthest behind.
+    pub fn oldest(&self) -> Option<(bytes::Bytes, i64)> {
+        let active = self.watchers.values().filter(|w| matches!(w.state, State::Active(_)));
+        let oldest = active.map(|watcher| &watcher.request).min_by_key(|r| r.start_revision)?;
+        Some((oldest.key.clone(), oldest.start_revision))
     }
 
     /// Takes the oldest unread response of a watch.
@@ -347,7 +363,7 @@ impl Watchers {
     fn on_update(&mut self, key: Key, mut response: pb::WatchResponse) {
         let Some(watcher) = self.watchers.get_mut(&key) else { return };
         let State::Active(active) = &mut watcher.state else { return };
-        if watcher.unread_bytes > UNREAD_BYTES_MAX {
+        if watcher.unread_bytes > self.unread_bytes_max {
             return self.set_state(key, State::Paused);
         }
 
@@ -392,7 +408,7 @@ impl Watchers {
                 if active.active_at.elapsed() >= IDLE_AFTER {
                     watcher.advance_past(response.revision());
                 }
-            } else if watcher.unread_bytes <= UNREAD_BYTES_MAX {
+            } else if watcher.unread_bytes <= self.unread_bytes_max {
                 watcher.deliver_progress(response.clone());
             }
         }
@@ -549,7 +565,7 @@ mod tests {
 
     /// Watchers on a stream whose requests go nowhere.
     fn connected() -> Watchers {
-        let mut watchers = Watchers::default();
+        let mut watchers = Watchers::new(4 << 20);
         std::mem::forget(watchers.connect());
         watchers
     }

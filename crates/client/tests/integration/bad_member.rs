@@ -126,6 +126,31 @@ async fn idle_watch_moves_away_from_a_frozen_member() {
 }
 
 #[tokio::test]
+async fn watch_waits_for_a_paused_member_if_the_others_have_compacted_its_revision() {
+    let pauses = |call: &Call, index| match index {
+        0 => serve_normally(call, index),
+        _ => Action::Hang,
+    };
+    let paused = FakeServer::start(pauses).await;
+    let compacted = FakeServer::start(|call, index| match call.0.ends_with("Range") {
+        true => Action::Reject(api::Error::Compacted),
+        false => serve_normally(call, index),
+    })
+    .await;
+    let client = Client::new(&Config::new([&paused.address])).unwrap();
+
+    let _watch = client.watch("a").await.unwrap();
+    client.set_endpoints(&config(&paused, &compacted).endpoints).unwrap();
+    tokio::select! {
+        () = compacted.wait_for_call("Watch") => panic!("the watch has moved"),
+        () = async {
+            timeout(TIMEOUT, compacted.wait_for_call("Range")).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        } => {}
+    }
+}
+
+#[tokio::test]
 async fn watch_that_requires_a_leader_fails_only_if_no_member_has_one() {
     let leaderless = |_: &Call, _| Action::Reject(api::Error::NoLeader);
     let bad = FakeServer::start(leaderless).await;

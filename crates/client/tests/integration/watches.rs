@@ -38,7 +38,14 @@ async fn unread_watch_delays_no_other_and_loses_no_event() {
     const VERSIONS: i64 = 24;
 
     for binary in both_servers() {
-        let (_dir, _server, client) = serve_with("watch-unread", &binary, &[]).await;
+        let (_dir, server, patient) = serve_with("watch-unread", &binary, &[]).await;
+        let config = Config {
+            watch_buffer_bytes: 4 << 20,
+            request_timeout: Some(TIMEOUT),
+            ..Config::new([server.client_address()])
+        };
+        let client = Client::connect(config).await.unwrap();
+        let mut buffered = patient.watch("b").await.unwrap();
         let mut unread = client.watch("a").await.unwrap();
         let mut compacted = client.watch("b").await.unwrap();
         let mut prompt = client.watch("").prefix().await.unwrap();
@@ -63,6 +70,11 @@ async fn unread_watch_delays_no_other_and_loses_no_event() {
             versions.extend(events.into_iter().map(|event| event.kv.unwrap().version));
         }
         assert_eq!(versions, Vec::from_iter(1..=VERSIONS));
+
+        let mut events = 0;
+        while events < VERSIONS as usize {
+            events += timeout(TIMEOUT, buffered.next_events()).await.unwrap().unwrap().len();
+        }
 
         // The other watch has kept only a few events, and says that it has lost the rest.
         let updates: Vec<_> = timeout(TIMEOUT, (&mut compacted).collect()).await.unwrap();

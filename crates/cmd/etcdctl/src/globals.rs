@@ -542,6 +542,7 @@ fn base_config(
         keepalive_timeout: gocompat::clamp(parsed.nanoseconds("keepalive-timeout")),
         send_bytes_max,
         recv_bytes_max,
+        watch_buffer_bytes: usize::MAX,
         observer: logger.map(log::attempt_observer),
         ..Config::like_clientv3()
     })

@@ -507,6 +507,7 @@ impl Runner {
             if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
                 self.last_tick_ms = now_ms;
                 self.step(now_ms, Input::BacklogLimit(self.backlog_limit()), &mut effects);
+                self.step(now_ms, Input::OutboxLimit(self.outbox_limit()), &mut effects);
                 self.step(now_ms, Input::Tick, &mut effects);
                 self.batcher.flush();
                 self.update_pending_events();
@@ -523,6 +524,17 @@ impl Runner {
     fn backlog_limit(&self) -> Option<usize> {
         let memory = &self.shared.memory;
         memory.is_short().then(|| memory.plan().queue() / self.queue.hubs)
+    }
+
+    /// Returns the bytes of new events that one stream may hold. It is a quarter of the backlog
+    /// limit, so that a few paused clients are not evicted once memory is short.
+    fn outbox_limit(&self) -> usize {
+        /// What Go etcd can hold: 128 responses, each of the largest request.
+        const GO_BYTES: usize = 192 << 20;
+
+        let memory = &self.shared.memory;
+        let share = memory.plan().queue() / self.queue.hubs / 4;
+        if memory.is_short() { 0 } else { share.min(GO_BYTES) }
     }
 
     /// Returns `first` and the messages that are queued behind it, with the previous values that

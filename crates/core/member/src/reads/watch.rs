@@ -138,6 +138,8 @@ pub enum Input<P> {
     /// The bytes of unread events that all streams may hold, or `None` unless memory is short.
     /// Repeat this input regularly. With a limit, it visits every stream.
     BacklogLimit(Option<usize>),
+    /// The bytes of new events that one stream may hold; see [`Hub::set_live_outbox_bytes`].
+    OutboxLimit(usize),
     /// Sends the progress notifications that are due. This visits every stream.
     Tick,
 }
@@ -221,6 +223,7 @@ impl<P> WatchService<P> {
                 self.hub.handle(update.into_hub_input(), &mut out.hub);
             }
             Input::BacklogLimit(limit) => self.limit_backlog(now_ms, limit, out),
+            Input::OutboxLimit(bytes) => self.hub.set_live_outbox_bytes(bytes),
             Input::History(result) => self.hub.handle(HubInput::HistoryRead(result), &mut out.hub),
             Input::Credit { stream, n } => {
                 self.hub.handle(HubInput::Credit { stream, n }, &mut out.hub)

@@ -183,6 +183,8 @@ pub struct Hub {
     /// The watchers that have requested `prev_kv`.
     prev_index: Index,
     unsynced: Unsynced,
+    /// See [`Hub::set_live_outbox_bytes`].
+    live_outbox_bytes: usize,
     reading: bool,
     has_follow_ups: bool,
     watchers: usize,
@@ -206,12 +208,19 @@ impl Hub {
             index: Index::default(),
             prev_index: Index::default(),
             unsynced: Unsynced::default(),
+            live_outbox_bytes: super::OUTBOX_BYTES,
             reading: false,
             has_follow_ups: false,
             watchers: 0,
             events: 0,
             visits: 0,
         }
+    }
+
+    /// Lets new events fill an outbox to `bytes`, if that is above its usual capacity. A client
+    /// that pauses then stays synced for longer, so that a compaction does not cancel its watchers.
+    pub fn set_live_outbox_bytes(&mut self, bytes: usize) {
+        self.live_outbox_bytes = bytes.max(super::OUTBOX_BYTES);
     }
 
     /// Returns the latest revision published to the hub.
@@ -613,9 +622,15 @@ impl Hub {
         let mut burst: Option<Burst> = None;
         let mut fragmented = Vec::new();
         for watcher_hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
-            let Some(Delivery { id, events, fragment }) =
-                prepare_delivery(state, &mut self.unsynced, watcher_hits, change, last)
-            else {
+            let has_capacity = state.has_capacity_within(self.live_outbox_bytes);
+            let Some(Delivery { id, events, fragment }) = prepare_delivery(
+                state,
+                has_capacity,
+                &mut self.unsynced,
+                watcher_hits,
+                change,
+                last,
+            ) else {
                 continue;
             };
 
@@ -930,6 +945,7 @@ fn watched_range(r: &pb::WatchCreateRequest) -> Result<(Bytes, Bytes), String> {
 /// revision. Returns `None` if no event matches, or if the watcher is or becomes unsynced.
 fn prepare_delivery<'a>(
     stream: &mut Stream,
+    has_capacity: bool,
     unsynced: &mut Unsynced,
     hits: &[Hit],
     change: &Change,
@@ -937,7 +953,6 @@ fn prepare_delivery<'a>(
 ) -> Option<Delivery<'a>> {
     let &(watcher_id, _) = hits.first()?;
     let (_, id) = watcher_id;
-    let has_capacity = stream.has_capacity();
     let watcher = stream.watchers.get_mut(&id)?;
     if !watcher.synced || watcher.next > change.revision {
         return None;

@@ -245,10 +245,15 @@ impl Stream {
     }
 
     pub fn has_capacity(&self) -> bool {
+        self.has_capacity_within(OUTBOX_BYTES)
+    }
+
+    /// Like [`Stream::has_capacity`], for an outbox of `bytes_max`.
+    pub fn has_capacity_within(&self, bytes_max: usize) -> bool {
         if failpoint::mutant!("outboxUnbounded") {
             return true;
         }
-        self.outbox.len() + self.reserved < self.outbox_max && self.outbox_bytes < OUTBOX_BYTES
+        self.outbox.len() + self.reserved < self.outbox_max && self.outbox_bytes < bytes_max
     }
 
     /// Accounts for a new response in the outbox. `bytes` is its memory use, excluding data shared

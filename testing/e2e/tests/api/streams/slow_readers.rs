@@ -63,6 +63,24 @@ pub struct Stalled {
 }
 
 impl Stalled {
+    /// Reads the next message of a call that stays open.
+    async fn next<A: Message + Default>(&mut self) -> A {
+        loop {
+            if let Some(([_, length @ ..], rest)) = self.received.split_first_chunk::<5>()
+                && let Some(message) = rest.get(..u32::from_be_bytes(*length) as usize)
+            {
+                let (decoded, len) = (A::decode(message).unwrap(), message.len());
+                self.received.advance(5 + len);
+                return decoded;
+            }
+
+            let used = self.body.flow_control().used_capacity();
+            self.body.flow_control().release_capacity(used).unwrap();
+            let data = tokio::time::timeout(TIMEOUT, self.body.data()).await.unwrap();
+            self.received.extend_from_slice(&data.unwrap().unwrap());
+        }
+    }
+
     /// Reads the rest of the response. Returns its decoded messages and the error text from the
     /// `grpc-message` trailer, which is empty on success.
     pub async fn finish<A: Message + Default>(mut self) -> (Vec<A>, String) {
@@ -252,4 +270,33 @@ async fn unread_streams_do_not_stall_other_clients_of_a_proxy() {
 pub fn proxy_of(server: &Server) -> Proxy {
     let endpoints = format!("--endpoints={}", server.client_address());
     Proxy::start(&oxetcd_binary(), "grpc-proxy", &[&endpoints], "started gRPC proxy")
+}
+
+#[tokio::test]
+async fn paused_watcher_survives_a_compaction_while_memory_is_plentiful() {
+    const PUTS: usize = 100;
+    let dir = TempDir::new("paused-watcher");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    launch.wrapper = vec!["env".into(), "GOMAXPROCS=2".into()];
+    let server = launch.with_flags(&["--memory-limit=4GiB"]).start();
+    let client = Wire::connect(&server.client_url()).await;
+
+    let unread = Unread::connect(&server.client_address()).await;
+    let mut paused =
+        unread.open(request::WATCH, &request::create(request::watch("k", "")), "").await;
+
+    let put =
+        pb::PutRequest { key: "k".into(), value: vec![0; 200_000].into(), ..Default::default() };
+    for _ in 0..PUTS {
+        let _: pb::PutResponse = client.unary(request::PUT, &put).await.unwrap();
+    }
+    let compaction = pb::CompactionRequest { revision: PUTS as i64 + 1, physical: true };
+    let _: pb::CompactionResponse = client.unary(request::COMPACT, &compaction).await.unwrap();
+
+    let mut events = 0;
+    while events < PUTS {
+        let response: pb::WatchResponse = paused.next().await;
+        assert!(!response.canceled, "after {events} events: {response:?}");
+        events += response.events.len();
+    }
 }
