@@ -15,6 +15,7 @@
 use crate::config::Role;
 use crate::election::Campaign;
 use crate::logging::emit;
+use crate::quorum::VoteResult;
 use crate::state::Raft;
 use api::raft::{Message, MessageType};
 use api::{LogPosition, MemberId};
@@ -46,6 +47,14 @@ impl Failover {
 impl Raft {
     /// See [`crate::RawNode::report_disconnected`].
     pub fn handle_disconnected(&mut self, peer: MemberId) {
+        // Losing a quorum at once points to the network, such as a relay that restarts. The leader
+        // is then as likely to come back as the voters that an election needs.
+        self.just_disconnected.push(peer);
+        let is_left = |id: MemberId| Some(!self.just_disconnected.contains(&id));
+        if self.tracker.config.voters.vote_result(is_left) != VoteResult::Won {
+            return self.abandon_failover();
+        }
+
         let mut is_leader = peer == self.leader;
         if failpoint::mutant!("failoverOnAnyDisconnect") {
             is_leader = true;
@@ -79,6 +88,16 @@ impl Raft {
     pub fn start_failover(&mut self, lost_leader: MemberId) {
         self.failover = Some(Failover::new(lost_leader, self.config.election_tick));
         self.campaign_early();
+    }
+
+    /// Withdraws from an early election that has not raised the term yet.
+    fn abandon_failover(&mut self) {
+        if let Some(failover) = &mut self.failover
+            && self.role != Role::Candidate
+        {
+            failover.ticks_left = 0;
+            self.role = Role::Follower;
+        }
     }
 
     /// Repeats the requests of an early election, unless its time is up.

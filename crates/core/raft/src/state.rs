@@ -45,6 +45,8 @@ pub(crate) struct Raft {
     pub election_timeout: usize,
     rng_state: u64,
     pub failover: Option<Failover>,
+    /// The peers that have been reported as disconnected since the last tick.
+    pub just_disconnected: Vec<MemberId>,
 
     /// Target of the leadership transfer in progress, or 0 if there is none.
     pub transferee: MemberId,
@@ -104,6 +106,7 @@ impl Raft {
             election_timeout: 0,
             rng_state: config.seed,
             failover: None,
+            just_disconnected: Vec::new(),
             transferee: MemberId::NONE,
             pending_conf_index: LogIndex(0),
             uncommitted_bytes: 0,
@@ -249,6 +252,8 @@ impl Raft {
 
     /// Advances the election and heartbeat timers by one tick.
     pub fn tick(&mut self) {
+        self.just_disconnected.clear();
+
         match self.role {
             Role::Leader => self.tick_leader(),
             Role::Follower | Role::PreCandidate | Role::Candidate => {

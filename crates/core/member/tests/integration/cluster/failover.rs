@@ -90,3 +90,30 @@ fn status_names_a_disconnected_leader_until_it_is_replaced() {
     let Ok(Response::Status(status)) = response else { panic!("{response:?}") };
     assert_eq!((status.leader, status.errors), (leader, Vec::new()));
 }
+
+#[test]
+fn relay_that_refuses_all_peers_for_a_moment_causes_no_election() {
+    for is_leader_first in [true, false] {
+        let mut cluster = Cluster::new(&[1, 2, 3]);
+        let leader = cluster.leader();
+        let (one, two) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        cluster.advance(TICK_MS);
+        let term = cluster.node(one).member.applied().header().raft_term;
+
+        cluster.isolated.extend([leader, one, two]);
+        for (follower, other) in [(one, two), (two, one)] {
+            for peer in if is_leader_first { [leader, other] } else { [other, leader] } {
+                cluster.handle(follower, Input::Disconnected(MemberId(peer)));
+            }
+        }
+
+        // The followers reach each other before they reach the leader.
+        cluster.isolated.retain(|id| *id == leader);
+        cluster.advance(2 * TICK_MS);
+        cluster.isolated.clear();
+        cluster.advance(2 * TICK_MS);
+
+        cluster.put(one, "k");
+        assert_eq!(cluster.node(one).member.applied().header().raft_term, term);
+    }
+}
