@@ -381,7 +381,12 @@ impl Client {
 
             let should_retry = self.should_retry(call, &failed) && attempt < ATTEMPTS_MAX;
             let is_unsent = failed.ending == Ending::Unsent;
-            let error = Error::from(failed);
+            let mut error = Error::from(failed);
+
+            // A Go follower that has forwarded a promotion may time out waiting for another leader.
+            if call.method.path.ends_with("/MemberPromote") && error.is(&api::Error::NoLeader) {
+                error = Error::from_server_error(&api::Error::Timeout);
+            }
             if !is_unsent && error.may_have_applied() {
                 call.is_in_doubt = true;
                 call.may_apply_later |= error.is_transient();

@@ -57,8 +57,7 @@ impl Error {
     /// The client never sends such a write again. To do so yourself, make it a transaction with a
     /// comparison that fails the second time.
     ///
-    /// The result is `true` in case of doubt, so you can rely on `false`. The only exception is
-    /// [`Client::member_promote`](crate::Client::member_promote).
+    /// The result is `true` in case of doubt, so you can rely on `false`.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {
@@ -82,6 +81,8 @@ impl Error {
                 | Code::Unimplemented
                 | Code::Unauthenticated
         );
+        // A follower repeats a forwarded promotion whose response was lost.
+        let is_rejected = is_rejected && !self.is(&api::Error::MemberNotLearner);
         let is_unsent = self.is(&api::Error::NoLeader)
             || message.starts_with(NO_CONNECTION)
             || message.starts_with(REQUEST_TOO_LARGE);

@@ -79,6 +79,19 @@ async fn write_that_times_out_may_have_applied_unless_it_was_never_sent() {
 }
 
 #[tokio::test]
+async fn promotion_that_a_follower_may_have_repeated_may_have_applied() {
+    use api::Error::{LearnerNotReady, MemberNotLearner, NoLeader};
+
+    for (error, is_in_doubt) in
+        [(MemberNotLearner, true), (NoLeader, true), (LearnerNotReady, false)]
+    {
+        let follower = FakeServer::start(move |_, _| Action::Reject(error.clone())).await;
+        let error = follower.client().await.member_promote(7).await.unwrap_err();
+        assert_eq!(error.may_have_applied(), is_in_doubt, "{error}");
+    }
+}
+
+#[tokio::test]
 async fn slow_read_stays_at_a_member_that_passes_its_probe() {
     let slow_at_reads = |call: &Call, index| match call.0.ends_with("Range") {
         true => Action::Hang,
