@@ -42,8 +42,9 @@ const HEADER_BLOCKS: usize = 2;
 /// Maximum number of bytes in one read or write of consecutive pages or blocks.
 const IO_BYTES: usize = 256 << 10;
 /// Number of commits to wait after a failed write before the side file is written again in full.
-/// A busy member commits ten times per second.
-const RETRY_COMMITS: u32 = 600;
+/// It doubles with each further failure, because a busy member commits ten times per second.
+const RETRY_COMMITS_MIN: u32 = 16;
+const RETRY_COMMITS_MAX: u32 = 1024;
 /// The table entry of a page that has no checksum.
 const UNKNOWN: u32 = 0;
 
@@ -144,6 +145,8 @@ struct SideFile {
     /// The writer tag of the next commit.
     writer_tag: u16,
     commits_until_retry: u32,
+    /// The wait after the next failure.
+    retry_commits: u32,
 }
 
 /// The page checksums of one open database.
@@ -188,6 +191,7 @@ impl PageChecksums {
             stamp,
             writer_tag: stamp as u16,
             commits_until_retry: 0,
+            retry_commits: RETRY_COMMITS_MIN,
         };
         Ok(Some(PageChecksums { table, side: Mutex::new(side), were_recomputed }))
     }
@@ -288,7 +292,10 @@ impl PageChecksums {
 
             // Use another stamp, because the file may have this one without all of its checksums.
             side.stamp = side.writer_tag.into();
-            side.commits_until_retry = RETRY_COMMITS;
+            side.commits_until_retry = side.retry_commits;
+            side.retry_commits = RETRY_COMMITS_MAX.min(2 * side.retry_commits);
+        } else {
+            side.retry_commits = RETRY_COMMITS_MIN;
         }
     }
 
@@ -392,10 +399,17 @@ impl Inner {
         let before = Vec::from_iter(ids.map(|id| (id, checksums.table().get(id))));
         read(buf)?;
 
-        for ((id, expected), page) in before.into_iter().zip(buf.chunks(self.page_size)) {
+        for ((id, expected), page) in before.into_iter().zip(buf.chunks_mut(self.page_size)) {
             let is_mismatch = expected != UNKNOWN && expected != page_checksum(page);
             // If the checksum has changed during the read, a commit has reused the page.
-            if is_mismatch && expected == checksums.table().get(id) {
+            if !is_mismatch || expected != checksums.table().get(id) {
+                continue;
+            }
+
+            // Two reuses can restore a branch page and its checksum, so read it once more.
+            let at = id * self.page_size as u64;
+            self.file.read_exact_at(page, at).map_err(Error::io("read a page"))?;
+            if expected != page_checksum(page) && expected == checksums.table().get(id) {
                 return Err(mismatch(id));
             }
         }

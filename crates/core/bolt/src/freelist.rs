@@ -178,8 +178,8 @@ impl Freelist {
         self.pages += len;
     }
 
-    /// Adds the `len` pages from `start`, which transaction `txid` freed. They cannot be reused
-    /// while an older view is open.
+    /// Adds the `len` pages from `start`, which transaction `txid` freed. They count as old,
+    /// so they cannot be reused while any older view is open.
     pub fn add_pending(&mut self, txid: u64, start: u64, len: u64) {
         self.pending.entry((txid, LONG_AGO)).or_default().push(start, len);
         self.pages += len;

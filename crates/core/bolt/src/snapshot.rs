@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! Pages (a view) ── spill_to ──► Copy (an unlinked file)
-//!   pins pages that commits free   uses disk space for the unsent part; pins no pages
+//!   pins its tree's replaced pages uses disk space for the unsent part; pins no pages
 //! ```
 
 use crate::page::Meta;

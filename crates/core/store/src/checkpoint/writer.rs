@@ -12,9 +12,10 @@ use std::path::PathBuf;
 /// The checkpoint is replaced when its journal exceeds 1/N of its base. A byte of the journal takes
 /// several times longer to load, so the two parts then take about equally long.
 const JOURNAL_DIVISOR: u64 = 4;
-/// Number of backend commits to wait after a failure before a new checkpoint is started. A busy
-/// member commits ten times per second.
-const RETRY_COMMITS: u32 = 3000;
+/// Number of backend commits to wait after a failure before a new checkpoint is started. It doubles
+/// with each further failure, because a busy member commits ten times per second.
+const RETRY_COMMITS_MIN: u32 = 100;
+const RETRY_COMMITS_MAX: u32 = 3200;
 
 /// A complete checkpoint file, to which commits are appended.
 pub struct Journal {
@@ -49,6 +50,8 @@ pub struct Checkpointer {
     journal: Option<Journal>,
     base: Option<NewBase>,
     retry_in: u32,
+    /// The wait after the next failure.
+    retry_commits: u32,
 }
 
 impl std::fmt::Debug for Checkpointer {
@@ -60,7 +63,14 @@ impl std::fmt::Debug for Checkpointer {
 impl Checkpointer {
     /// Creates a writer that continues `journal`, the checkpoint that was loaded, if any.
     pub fn new(disk: SharedDisk, options: CheckpointOptions, journal: Option<Journal>) -> Self {
-        Checkpointer { disk, options, journal, base: None, retry_in: 0 }
+        Checkpointer {
+            disk,
+            options,
+            journal,
+            base: None,
+            retry_in: 0,
+            retry_commits: RETRY_COMMITS_MIN,
+        }
     }
 
     /// Returns whether a checkpoint exists or is being written, so that commits must be recorded.
@@ -173,7 +183,12 @@ impl Checkpointer {
             }
             _ => write(self),
         };
-        let Err(error) = result else { return };
+        let Err(error) = result else {
+            if self.journal.is_some() {
+                self.retry_commits = RETRY_COMMITS_MIN;
+            }
+            return;
+        };
 
         tracing::warn!(
             path = %self.options.path.display(),
@@ -184,7 +199,8 @@ impl Checkpointer {
 
         self.journal = None;
         self.base = None;
-        self.retry_in = RETRY_COMMITS;
+        self.retry_in = self.retry_commits;
+        self.retry_commits = RETRY_COMMITS_MAX.min(2 * self.retry_commits);
 
         // Errors are ignored, because a file that remains does not match any later commit.
         let _ = self.disk.remove_file(&self.options.path);
