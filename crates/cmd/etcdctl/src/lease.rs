@@ -10,6 +10,8 @@ use std::time::Duration;
 /// Time beyond `--dial-timeout` that `lease keep-alive` waits for its first renewal. Go's client
 /// allows one second, and notices up to one second later.
 const FIRST_RENEWAL_MARGIN: Duration = Duration::from_secs(2);
+/// Time after the TTL in which a renewal may still succeed. clientv3 checks only once per second.
+const LATE_RENEWAL_MARGIN: Duration = Duration::from_secs(1);
 
 /// Flags of `lease timetolive`.
 pub static TIME_TO_LIVE_FLAGS: &[Flag] = &[Flag::switch("keys", "Get keys attached to this lease")];
@@ -105,19 +107,21 @@ pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
     }
 
     // The deadline covers only the first renewal. The later ones have the lease's TTL.
-    let first_timeout = match ctl.context.config.dial_timeout {
+    let mut timeout = match ctl.context.config.dial_timeout {
         _ if ctl.is_timeout_given() => ctl.timeout(),
         Duration::ZERO => ctl.timeout(),
         dial_timeout => dial_timeout.saturating_add(FIRST_RENEWAL_MARGIN),
     };
-    match ctl.block_on(ctl.client.with_timeout(first_timeout).keep_alive(id)) {
-        Ok(mut renewals) => {
-            while let Some(response) = ctl.block_on(renewals.next()).map_err(rpc_error)? {
-                ctl.display.print(Output::KeepAlive(&response))?;
-            }
+    loop {
+        let mut renewals = match ctl.block_on(ctl.client.with_timeout(timeout).keep_alive(id)) {
+            Ok(renewals) => renewals,
+            Err(e) if e.is(&api::Error::LeaseNotFound) || e.is_timeout() => break,
+            Err(e) => return Err(rpc_error(e)),
+        };
+        while let Some(response) = ctl.block_on(renewals.next()).map_err(rpc_error)? {
+            ctl.display.print(Output::KeepAlive(&response))?;
         }
-        Err(e) if e.is(&api::Error::LeaseNotFound) || e.is_timeout() => {}
-        Err(e) => return Err(rpc_error(e)),
+        timeout = LATE_RENEWAL_MARGIN;
     }
 
     if let Format::Simple = ctl.display.format {
