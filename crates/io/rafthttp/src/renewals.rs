@@ -4,7 +4,7 @@
 //! seconds, which is 0 for a lease that does not exist. All are big-endian 64-bit integers.
 //!
 //! Each result is sent when it is ready, because the renewal of an expired or unknown lease waits
-//! for apply. A lease that has no result at the end must be renewed again.
+//! for apply. The response ends after a second, and a lease without a result must be renewed again.
 
 use crate::check::from_member;
 use crate::client::{PeerClient, PeerError, request};

@@ -19,8 +19,8 @@ use tokio::time::Instant;
 const EAGER_BATCHES: usize = 16;
 /// Longest such wait, so that keepalives still reach a leader that waits for its quorum.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// Time after which a leader that takes no batches is asked again, because it may be upgraded.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Time after which a leader that takes no batches is asked again. A proxy may have failed once.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A keepalive's attempt, and the lease that it renews.
 type Renewal = (ForwardAttempt, LeaseId);
