@@ -1,10 +1,11 @@
 //! The task that keeps a gRPC stream open for the watches that share it.
 
 use super::watchers::{ALL_WATCHES, Key, Watchers};
-use crate::call::{Method, Route, Stream};
+use crate::call::{Call, Method, Route, Stream};
 use crate::client::Client;
 use crate::dial::Connection;
 use crate::error::Error;
+use crate::methods::Rpc as _;
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -269,7 +270,10 @@ impl Driver {
         // The key already has the namespace's prefix.
         let mut client = self.client.with_timeout(HISTORY_CHECK_TIMEOUT);
         client.namespace = None;
-        client.send(read).await.is_err_and(|error| error.is(&api::Error::Compacted))
+
+        // As part of a stream, the call is not logged.
+        let result = client.send_as(&mut Call::for_stream(read.method()), read).await;
+        result.is_err_and(|error| error.is(&api::Error::Compacted))
     }
 
     async fn receive(&self, route: &Route) -> Result<Interruption, Error> {

@@ -124,6 +124,15 @@ impl Socket for UnixStream {
 }
 
 impl Security {
+    /// Returns the same security, but with HTTP/1.1 for TLS clients that offer both versions.
+    pub(crate) fn preferring_http1(&self) -> Security {
+        let mut security = self.clone();
+        if let Security::Tls(policy) | Security::Either(policy) = &mut security {
+            policy.server = Arc::new(policy.server.with_reversed_protocols());
+        }
+        security
+    }
+
     /// Returns the memory to reserve for a connection that has just been accepted, in bytes.
     pub(crate) fn initial_bytes(&self) -> usize {
         match self {

@@ -371,7 +371,14 @@ impl Builders {
 impl<M: MemberApi> Server<M> {
     /// Performs the TLS handshake, if any, and serves HTTP until the connection closes.
     async fn serve_connection(self, connection: Connection, watcher: Watcher) {
-        let Connection { stream, protocols, security, slot, mut memory } = connection;
+        let Connection { stream, protocols, mut security, slot, mut memory } = connection;
+
+        let serves_grpc = matches!(protocols, Protocols::All | Protocols::Grpc);
+        let visible = self.state.services.member.until_visible().filter(|_| serves_grpc);
+        // HTTPS probes offer both versions of HTTP, and gRPC clients only the one that must wait.
+        if visible.is_some() && protocols == Protocols::All {
+            security = Arc::new(security.preferring_http1());
+        }
 
         let mut stop = self.state.stop.clone();
         let owner = memory.owner().clone();
@@ -383,9 +390,7 @@ impl<M: MemberApi> Server<M> {
         };
         let Some(Secured { io: mut stream, conn }) = secured else { return };
 
-        if matches!(protocols, Protocols::All | Protocols::Grpc)
-            && let Some(visible) = self.state.services.member.until_visible()
-        {
+        if let Some(visible) = visible {
             let admitted = tokio::select! {
                 () = std::future::poll_fn(|cx| owner.poll_closed(cx)) => return,
                 admitted = Box::pin(crate::unready::admit(stream, visible)) => admitted,

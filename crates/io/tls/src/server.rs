@@ -68,6 +68,14 @@ impl Server {
         Ok(server)
     }
 
+    /// Returns an acceptor that prefers the ALPN protocols in the opposite order.
+    pub fn with_reversed_protocols(&self) -> Server {
+        Server {
+            store: self.store.clone(),
+            protocols: self.protocols.iter().rev().cloned().collect(),
+        }
+    }
+
     /// Returns the configuration of one handshake. For `is_masked`, see the `sni` module.
     fn config(
         &self,

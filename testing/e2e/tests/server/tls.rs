@@ -303,6 +303,39 @@ fn min_and_max_tls_versions_are_enforced() {
 }
 
 #[test]
+fn https_probe_reaches_a_member_that_is_hidden_from_grpc_clients() {
+    if Command::new("curl").arg("--version").output().is_err() {
+        return eprintln!("SKIPPED: needs curl");
+    }
+    let pki = Pki::new("tls-hidden");
+    let mut launch =
+        pki.launch(&oxetcd_binary(), "data", &pki.server.flags("cert-file", "key-file"));
+    let server = launch.start();
+    let (url, flags) = (server.client_url(), pki.client_flags(&pki.client));
+
+    // With a second voter that never starts, the member has no quorum after its restart.
+    let add = "member add absent --peer-urls=http://127.0.0.1:1";
+    ctl_ok(&our_etcdctl(), pki.dir.path(), &url, &flags, add);
+    server.stop();
+    let _restarted = launch.spawn();
+
+    let probe = Command::new("curl")
+        .args([
+            "--silent",
+            "--noproxy",
+            "*",
+            "--max-time",
+            "30",
+            "--retry-connrefused",
+            "--retry",
+            "5",
+        ])
+        .args(["--cacert", &pki.ca.file().to_string(), &format!("{url}/livez")])
+        .output();
+    assert_eq!(String::from_utf8(probe.unwrap().stdout).unwrap(), "ok\n");
+}
+
+#[test]
 fn metrics_and_http_listeners_reject_grpc_over_tls() {
     let pki = Pki::new("tls-offers");
     let local_url = |port: u16| format!("https://127.0.0.1:{port}");

@@ -343,7 +343,9 @@ async fn status(
 fn hint(context: &HintContext, endpoint: &str, probe: &Probe) -> Option<String> {
     match &probe.cause {
         Cause::NoResponse | Cause::Rejected { .. } => rpc::hint(context, probe),
-        Cause::PrefaceTimeout(_) if probe.responds => Some(rpc::unready_hint(context)),
+        Cause::DialTimeout(_) | Cause::PrefaceTimeout(_) if probe.responds => {
+            Some(rpc::unready_hint(context))
+        }
         cause if context.prefix.is_empty() => Some(connection::hint(context, endpoint, cause)),
         // A mirror's destination is an argument, and `--endpoints` is its source.
         cause => Some(

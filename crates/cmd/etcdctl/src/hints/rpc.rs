@@ -11,7 +11,7 @@ const REQUEST_BYTES_DEFAULT: u64 = 3 << 19;
 /// Returns whether the member's status is needed to explain this failure.
 pub fn needs_status(cause: &Cause) -> bool {
     match cause {
-        Cause::NoResponse | Cause::PrefaceTimeout(_) => true,
+        Cause::NoResponse | Cause::DialTimeout(_) | Cause::PrefaceTimeout(_) => true,
         Cause::Rejected { message, .. } => {
             is_leaderless(message) || message == E::NoSpace.message()
         }
@@ -39,12 +39,15 @@ pub fn hint(context: &HintContext, probe: &Probe) -> Option<String> {
 /// Returns the hint for a member that responds to a probe, but is hidden from ordinary clients.
 pub fn unready_hint(context: &HintContext) -> String {
     let save = match context.command.as_str() {
-        "snapshot save" => ". To save the data that it has, add --allow-stale",
+        "snapshot save" => {
+            ". To save the data that it has, add --allow-stale, and use root's client certificate \
+             instead of a password"
+        }
         _ => "",
     };
     format!(
-        "this member is running, but serves no client until it has caught up with a leader; to see \
-         what it waits for, run: {}{save}",
+        "this member is running, but serves no client until it has caught up with a leader (with \
+         --join, until it is a voter); to see what it waits for, run: {}{save}",
         context.command_line("check doctor")
     )
 }

@@ -3,7 +3,8 @@
 //!
 //! A large unary response is converted one chunk at a time, as the client reads it. It thus needs
 //! hardly more memory than the gRPC response, and a large range is still read in parts. A message
-//! of a stream is one HTTP chunk if it fits in memory, because clients such as etcd3gw parse each chunk alone.
+//! of a stream is one HTTP chunk if it fits in memory, because clients such as etcd3gw parse each
+//! chunk alone.
 
 use super::encode::JsonEncoder;
 use super::error::{JSON, error_line, error_response, stream_error_response};
