@@ -233,9 +233,11 @@ impl WriteTx {
             // The previous meta page is the fallback if the latest one is corrupted. Unlike bbolt,
             // do not reuse the pages of its tree until it is overwritten.
             let (free, released) = free.begin(|txids| {
-                let is_needed = txids.end >= newest
-                    || views.range((txids.start, 0)..(txids.end, 0)).next().is_some();
-                is_needed && !failpoint::mutant!("pagesTakenFromViews")
+                if failpoint::mutant!("pagesTakenFromViews") {
+                    return false;
+                }
+                txids.end >= newest
+                    || views.range((txids.start, 0)..(txids.end, 0)).next().is_some()
             });
             (*meta, oldest, free, released)
         };

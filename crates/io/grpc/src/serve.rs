@@ -374,7 +374,7 @@ impl<M: MemberApi> Server<M> {
         let Connection { stream, protocols, mut security, slot, mut memory } = connection;
 
         let serves_grpc = matches!(protocols, Protocols::All | Protocols::Grpc);
-        let visible = self.state.services.member.until_visible().filter(|_| serves_grpc);
+        let visible = if serves_grpc { self.state.services.member.until_visible() } else { None };
         // HTTPS probes offer both versions of HTTP, and gRPC clients only the one that must wait.
         if visible.is_some() && protocols == Protocols::All {
             security = Arc::new(security.preferring_http1());

@@ -87,8 +87,10 @@ async fn send_in_batches(
     let mut batch = Vec::new();
 
     while waiting.recv_many(&mut batch, rafthttp::RENEWALS_MAX).await > 0 {
-        let (sender, singles) = (sender.clone(), singles.clone());
-        let (batch, unsupported_until) = (std::mem::take(&mut batch), unsupported_until.clone());
+        let batch = std::mem::take(&mut batch);
+        let sender = sender.clone();
+        let singles = singles.clone();
+        let unsupported_until = unsupported_until.clone();
         running.spawn(async move {
             if Instant::now() >= *unsupported_until.lock() {
                 if send_batch(&sender, &batch).await == Renewals::Served {

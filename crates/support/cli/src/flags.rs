@@ -198,8 +198,9 @@ impl Parsed {
     /// # Errors
     /// Exits with code 128, naming the first such argument.
     pub fn refuse_args_in(&self, mut indexes: Range<usize>) -> Result<(), Exit> {
-        let switch_value =
-            |index: usize| boolean(&self.args[index]).filter(|_| self.is_switch_value(index));
+        let switch_value = |index: usize| {
+            if self.is_switch_value(index) { boolean(&self.args[index]) } else { None }
+        };
         let has_meaning =
             |index: &usize| !self.args[*index].is_empty() && switch_value(*index) != Some(true);
         let Some(index) = indexes.find(has_meaning) else { return Ok(()) };
@@ -214,8 +215,8 @@ impl Parsed {
         Err(Exit::arguments(format!("unexpected argument {arg}; {remedy}")))
     }
 
-    /// Returns whether a positional argument is a boolean, such as `yes`, right after a switch, which
-    /// takes a value only after `=`.
+    /// Returns whether a positional argument is a boolean, such as `yes`, right after a switch,
+    /// which takes a value only after `=`.
     pub fn is_switch_value(&self, index: usize) -> bool {
         self.switch_values.contains(&index)
     }

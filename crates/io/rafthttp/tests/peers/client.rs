@@ -120,7 +120,8 @@ async fn lease_responses_map_to_etcd_errors() {
 #[tokio::test]
 async fn batch_of_renewals_reports_each_result_when_it_is_ready() {
     let node = Node::start(1);
-    let (ids, mut results) = ([4, 5, 2, 1, 3].map(LeaseId), Vec::new());
+    let ids = [4, 5, 2, 1, 3].map(LeaseId);
+    let mut results = Vec::new();
 
     let on_result = |position, ttl| results.push((position, ttl));
     let served = rafthttp::renew_leases(&client(), &url(&node), &ids, on_result).await;

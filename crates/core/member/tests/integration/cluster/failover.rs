@@ -96,7 +96,8 @@ fn relay_that_refuses_all_peers_for_a_moment_causes_no_election() {
     for is_leader_first in [true, false] {
         let mut cluster = Cluster::new(&[1, 2, 3]);
         let leader = cluster.leader();
-        let (one, two) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let one = leader % 3 + 1;
+        let two = one % 3 + 1;
         cluster.advance(TICK_MS);
         let term = cluster.node(one).member.applied().header().raft_term;
 
