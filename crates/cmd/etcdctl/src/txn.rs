@@ -268,12 +268,8 @@ fn request(
         return Err(line.refused("too many words; put a key or value that has spaces in quotes"));
     }
 
-    // A shell would join `/a/"b c"` or `/a/b\ c` into one key. Here they are the ends of a range.
-    if let ("del", [key, _]) = (name, &parsed.args[..])
-        && (key.ends_with(b"\\") || key.contains(&b'"') || key.contains(&b'\''))
-        && line.bytes.split(u8::is_ascii_whitespace).any(|unquoted| unquoted == key)
-        && !parsed.is_true("range")
-    {
+    let deletes_range = name == "del" && parsed.args.len() == 2;
+    if deletes_range && !parsed.is_true("range") && is_cut_at_space(&parsed.args[0], line.bytes) {
         return Err(line.refused("put the whole key in quotes, or add --range to delete a range"));
     }
 
@@ -287,6 +283,12 @@ fn request(
         _ => Op::RequestDeleteRange(kv::delete_request(&parsed, delete_delay)?),
     };
     Ok(pb::RequestOp { request: Some(op) })
+}
+
+/// Returns whether a shell would join `word` with the next one, as in `/a/"b c"` or `/a/b\ c`.
+fn is_cut_at_space(word: &[u8], line: &[u8]) -> bool {
+    let is_unquoted = line.split(u8::is_ascii_whitespace).any(|written| written == word);
+    is_unquoted && (word.ends_with(b"\\") || word.contains(&b'"') || word.contains(&b'\''))
 }
 
 fn local_usage(program: &'static Program, command: &'static Command) -> String {
