@@ -103,7 +103,8 @@ pub struct Applied {
     /// Maps each key that has a lease to the lease ID. See `attached.rs`.
     pub(crate) attached: Tree<Strings, LeaseId>,
     pub(crate) auth: crate::auth::Auth,
-    pub(crate) alarms: Arc<BTreeSet<(MemberId, i32)>>,
+    /// The active alarms, each with whether it is [manual](Applied::has_manual_nospace).
+    pub(crate) alarms: Arc<BTreeMap<(MemberId, i32), bool>>,
     pub(crate) members: Arc<BTreeMap<MemberId, Member>>,
     pub(crate) removed: Arc<BTreeSet<MemberId>>,
     pub(crate) cluster_version: Option<Arc<str>>,
@@ -149,9 +150,14 @@ impl Applied {
     }
     pub fn alarms(&self) -> Vec<pb::AlarmMember> {
         self.alarms
-            .iter()
+            .keys()
             .map(|&(member_id, alarm)| pb::AlarmMember { member_id: member_id.0, alarm })
             .collect()
+    }
+
+    /// Returns whether a client has raised NOSPACE for `member_id`, for example to freeze writes.
+    pub fn has_manual_nospace(&self, member_id: MemberId) -> bool {
+        self.alarms.get(&(member_id, pb::AlarmType::Nospace as i32)) == Some(&true)
     }
     /// Returns the cluster members in ascending ID order.
     pub fn members(&self) -> Vec<pb::Member> {

@@ -384,7 +384,7 @@ impl Store {
 
     /// Returns whether this alarm is active for any member, as of the last applied entry.
     pub fn has_alarm(&self, kind: pb::AlarmType) -> bool {
-        self.state.alarms.iter().any(|(_, k)| *k == kind as i32)
+        self.state.alarms.keys().any(|(_, k)| *k == kind as i32)
     }
 
     /// Checks and executes a request. The checks run in Go etcd's order: admin permission, alarms,
@@ -494,8 +494,8 @@ impl Store {
             return Ok(Reply::LeaseCheckpoint);
         }
 
-        if let Some(r) = r.alarm {
-            return Ok(Reply::Alarm(self.alarm(&r, effects)));
+        if let Some(alarm) = r.alarm {
+            return Ok(Reply::Alarm(self.alarm(&alarm, r.id != 0, effects)));
         }
 
         if let Some(r) = r.cluster_version_set {
@@ -807,27 +807,36 @@ impl Store {
         }
     }
 
-    fn alarm(&mut self, r: &pb::AlarmRequest, effects: &mut Vec<Effect>) -> pb::AlarmResponse {
+    fn alarm(
+        &mut self,
+        r: &pb::AlarmRequest,
+        is_from_client: bool,
+        effects: &mut Vec<Effect>,
+    ) -> pb::AlarmResponse {
         use pb::alarm_request::AlarmAction;
 
         let alarm_key = (MemberId(r.member_id), r.alarm);
         let has_no_type = r.alarm == pb::AlarmType::None as i32;
         let found: Vec<(MemberId, i32)> = match AlarmAction::try_from(r.action) {
             Ok(AlarmAction::Get) => {
-                let alarms = self.state.alarms.iter();
+                let alarms = self.state.alarms.keys();
                 alarms.filter(|(_, alarm)| has_no_type || *alarm == r.alarm).copied().collect()
             }
             Ok(AlarmAction::Activate) if !has_no_type => {
-                let is_new = Arc::make_mut(&mut self.state.alarms).insert(alarm_key);
-                if is_new {
-                    self.save_alarm(alarm_key, true);
+                let was_manual = self.state.alarms.get(&alarm_key).copied();
+                let is_manual = was_manual == Some(true)
+                    || (is_from_client && r.alarm == pb::AlarmType::Nospace as i32);
+
+                if was_manual != Some(is_manual) {
+                    Arc::make_mut(&mut self.state.alarms).insert(alarm_key, is_manual);
+                    self.save_alarm(alarm_key);
                     effects.push(Effect::AlarmsChanged);
                 }
                 vec![alarm_key]
             }
-            Ok(AlarmAction::Deactivate) if self.state.alarms.contains(&alarm_key) => {
+            Ok(AlarmAction::Deactivate) if self.state.alarms.contains_key(&alarm_key) => {
                 Arc::make_mut(&mut self.state.alarms).remove(&alarm_key);
-                self.save_alarm(alarm_key, false);
+                self.save_alarm(alarm_key);
                 effects.push(Effect::AlarmsChanged);
                 vec![alarm_key]
             }
@@ -842,9 +851,11 @@ impl Store {
         pb::AlarmResponse { header: Some(self.state.header()), alarms }
     }
 
-    fn save_alarm(&mut self, (member_id, alarm): (MemberId, i32), on: bool) {
+    fn save_alarm(&mut self, (member_id, alarm): (MemberId, i32)) {
         let key = pb::AlarmMember { member_id: member_id.0, alarm }.encode_to_vec();
-        self.set(schema::ALARM, &key, on.then(Bytes::new));
+        let is_manual = self.state.alarms.get(&(member_id, alarm)).copied();
+        let value = |is_manual| Bytes::from(if is_manual { schema::MANUAL_ALARM } else { "" });
+        self.set(schema::ALARM, &key, is_manual.map(value));
 
         // Log the alarm change in the words of Go etcd 3.5. Later releases log nothing when an
         // alarm changes.
@@ -853,7 +864,7 @@ impl Store {
             alarm,
             from = format!("{member_id:x}"),
             "alarm {}",
-            if on { "raised" } else { "disarmed" }
+            if is_manual.is_some() { "raised" } else { "disarmed" }
         );
     }
 

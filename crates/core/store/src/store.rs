@@ -334,9 +334,10 @@ impl Store {
             self.state.downgrade = Arc::new(json_value::<Downgrade>("cluster/downgrade", &json)?);
         }
 
-        for (key, _) in backend.pairs(schema::ALARM)? {
+        for (key, value) in backend.pairs(schema::ALARM)? {
             let alarm = pb::AlarmMember::decode(key).map_err(|e| decode_error("alarm", &e))?;
-            Arc::make_mut(&mut self.state.alarms).insert((MemberId(alarm.member_id), alarm.alarm));
+            let key = (MemberId(alarm.member_id), alarm.alarm);
+            Arc::make_mut(&mut self.state.alarms).insert(key, value == schema::MANUAL_ALARM);
         }
 
         self.restore_members(&backend)?;

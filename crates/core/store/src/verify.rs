@@ -423,7 +423,7 @@ mod tests {
                 "the cluster version would be different",
             ),
             (
-                &|s| ignore(Arc::make_mut(&mut s.state.alarms).insert((MemberId(1), 1))),
+                &|s| ignore(Arc::make_mut(&mut s.state.alarms).insert((MemberId(1), 1), false)),
                 "the alarms would be different",
             ),
         ];

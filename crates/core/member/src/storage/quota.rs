@@ -247,6 +247,11 @@ impl QuotaMonitor {
         for alarm in cx.applied.alarms() {
             let id = MemberId(alarm.member_id);
 
+            // No cause of ours lies behind it, so only an operator knows when it may end.
+            if alarm.alarm() == AlarmType::Nospace && cx.applied.has_manual_nospace(id) {
+                continue;
+            }
+
             let mut is_orphaned = is_leader && cx.applied.is_removed(id);
             if failpoint::mutant!("alarmOutlivesMember") {
                 is_orphaned = false;
