@@ -4,6 +4,7 @@
 //! 2. Pass each input to [`Member::handle`].
 //! 3. Call [`Member::step`] and carry out the [`Effects`] in order.
 
+use crate::config::request_timeout_ms;
 use crate::consensus::peers::PeerMessage;
 use crate::context::context;
 use crate::lifecycle::phase::Phase;
@@ -230,8 +231,11 @@ impl<T: Responder> Member<T> {
         self.advance_clock(now_ms);
         self.advance_phase();
 
+        for call in self.backpressure.take_overdue(self.now_ms, request_timeout_ms(&self.config)) {
+            self.start_delayed_call(call);
+        }
         while let Some(call) = self.backpressure.pop_ready(self.now_ms) {
-            self.start_call(call);
+            self.start_delayed_call(call);
         }
 
         if self.phase != Phase::Stopping {
@@ -257,6 +261,14 @@ impl<T: Responder> Member<T> {
         }
 
         self.now_ms = self.now_ms.max(now_ms);
+    }
+
+    /// Starts a call that backpressure has delayed, unless its client has given up meanwhile.
+    fn start_delayed_call(&mut self, call: Call<T>) {
+        if call.responder.is_canceled() {
+            return self.reply(call.responder, Err(api::Error::Timeout));
+        }
+        self.start_call(call);
     }
 
     /// Admits a call, and tells its responder the request ID if it is proposed and audited.
@@ -290,6 +302,7 @@ impl<T: Responder> Member<T> {
         let received = awaiting_apply + self.space.wal_inflight_bytes() as usize;
         let proposed = self.proposals.submitted_bytes() + self.proposals.copied_bytes();
         self.backpressure.count_unapplied(proposed, received);
+        self.backpressure.count_unwritten(self.unwritten_bytes());
         self.stall_behind_copies();
 
         self.backpressure.update_apply_backlog(apply_gap);

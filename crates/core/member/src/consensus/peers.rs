@@ -7,6 +7,7 @@
 use super::apply::PreparedEntry;
 use crate::context::context;
 use crate::lifecycle::phase::Phase;
+use crate::requests::refusal::is_refusal;
 use crate::storage::wal_writer;
 use crate::{Member, Output};
 use api::raft::{Entry, EntryKind, Message, MessageType, Snapshot};
@@ -188,6 +189,10 @@ impl<T> Member<T> {
             return;
         }
 
+        if is_refusal(&message) {
+            return self.on_refusal(&message);
+        }
+
         if let Some(replica) = &mut self.replica
             && !replica.admit(context!(self), &mut message)
         {
@@ -239,8 +244,8 @@ impl<T> Member<T> {
     }
 
     /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot
-    /// installation, in memory, and whether it may propose them. A dropped append is resent; a
-    /// dropped proposal times out.
+    /// installation, in memory, and whether it may propose them. A dropped append is resent, and
+    /// a proposal that does not fit is refused.
     pub(crate) fn admit_entries(&mut self, message: &Message) -> bool {
         let is_proposal = message.kind == MessageType::MsgProp;
         if is_proposal && !self.auto_membership.admits_proposal(context!(self), message) {
@@ -254,8 +259,9 @@ impl<T> Member<T> {
         }
 
         let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        if is_proposal && !self.has_capacity_for_proposal(message, bytes) {
+        if is_proposal && let Err(reason) = self.check_capacity(message, bytes) {
             self.health.overloaded_ms = Some(self.now_ms);
+            self.refuse_proposal(message, &reason);
             return false;
         }
 
@@ -275,18 +281,24 @@ impl<T> Member<T> {
             if !self.versions.published {
                 self.out.push(Output::Serving);
             }
+            if is_proposal {
+                self.refuse_proposal(message, &api::Error::NoSpace);
+            }
             return false;
         }
 
         self.deferred_syncs.admit(bytes, self.config.max_unwritten_bytes)
     }
 
-    /// Returns whether a forwarded proposal with `bytes` of entry data is within the same disk and
-    /// memory limits as a local one.
-    fn has_capacity_for_proposal(&mut self, proposal: &Message, bytes: usize) -> bool {
-        let has_disk_space =
-            self.has_space_for(bytes as u64) || proposal.entries.iter().all(adds_no_data);
-        has_disk_space && self.uncommitted_bytes() <= self.config.max_unwritten_bytes
+    /// Checks a forwarded proposal with `bytes` of entry data against the disk and memory limits.
+    fn check_capacity(&mut self, proposal: &Message, bytes: usize) -> Result<(), api::Error> {
+        if !self.has_space_for(bytes as u64) && !proposal.entries.iter().all(adds_no_data) {
+            return Err(api::Error::NoSpace);
+        }
+        if self.uncommitted_share() > self.config.max_unwritten_bytes {
+            return Err(api::Error::RequestTooManyRequests);
+        }
+        Ok(())
     }
 
     /// Reports whether the database snapshot sent to `peer` was delivered.

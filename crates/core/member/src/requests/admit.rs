@@ -21,6 +21,10 @@ use store::{PreparedValues, validate};
 /// alarms are rejected (etcd `maxPriorityGap`).
 const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 
+/// Maximum size of a leader's uncommitted entries, in multiples of the limit for one member. That
+/// is a quarter of the memory limit, which is the reserve for consensus.
+const UNCOMMITTED_SHARES_MAX: usize = 4;
+
 impl<T> Member<T> {
     /// Admits a call that backpressure has let through, or responds with an error.
     pub(crate) fn admit_call(&mut self, call: Call<T>) {
@@ -101,6 +105,9 @@ impl<T> Member<T> {
             Request::LeaseLeases(_) => self.list_leases(responder),
             Request::Alarm(r) => {
                 self.propose_within(Class::Control, responder, principal, Waiter::Client, |q| {
+                    // Repeating the request ID changes nothing for Go etcd, and marks the alarm as
+                    // a client's.
+                    q.id = q.header.as_ref().map_or(0, |header| header.id);
                     q.alarm = Some(r)
                 })
             }
@@ -351,8 +358,7 @@ impl<T> Member<T> {
         }
 
         // Bound the memory that pending writes use when the backend or a quorum's disks stall.
-        let unwritten = self.apply.status().unflushed_bytes.max(self.uncommitted_bytes());
-        if unwritten > max_unwritten {
+        if self.unwritten_bytes() > max_unwritten {
             return Err((responder, api::Error::RequestTooManyRequests));
         }
 
@@ -434,6 +440,20 @@ impl<T> Member<T> {
     pub(crate) fn uncommitted_bytes(&self) -> usize {
         let in_raft = usize::try_from(self.raft.uncommitted_bytes()).unwrap_or(usize::MAX);
         in_raft.saturating_add(self.proposals.held_bytes() + self.proposals.copied_bytes())
+    }
+
+    /// Returns the uncommitted bytes for each member, because a leader holds the proposals of all.
+    pub(crate) fn uncommitted_share(&self) -> usize {
+        let conf = self.applied.conf_state();
+        let members = conf.voters.len() + conf.learners.len();
+        let shares = if self.leader_term.is_some() { members } else { 1 };
+
+        self.uncommitted_bytes() / shares.clamp(1, UNCOMMITTED_SHARES_MAX)
+    }
+
+    /// Returns the size that [`crate::Config::max_unwritten_bytes`] limits.
+    pub(crate) fn unwritten_bytes(&self) -> usize {
+        self.apply.status().unflushed_bytes.max(self.uncommitted_share())
     }
 
     /// Proposes a request that originates in the member and has no client.

@@ -23,41 +23,46 @@
 use crate::fair::{FairQueue, Flow};
 use crate::{Call, Tuning};
 use api::raft::{Message, MessageType};
-use std::collections::BTreeMap;
 
-/// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the
-/// member's memory limit admits or rejects them.
-const WAITING_MAX: usize = 128 << 20;
 /// Bytes of unapplied entries that a follower always accepts: a few of the leader's messages.
 const RECEIVED_BYTES_MIN: usize = 4 << 20;
 /// Time for which the queue may be stuck during a backend flush, or twice this for an apply
-/// backlog. Its writes then proceed, so that the member's hard limits can reject them and the
-/// clients learn of the stall.
+/// backlog. Its writes then proceed as far as memory allows, because the proposals that fill the
+/// budget may have been lost.
 const STALL_MS: u64 = 1_000;
-/// Maximum time that a write waits in a queue that moves. It is below the request timeout.
-const DELAY_MS_MAX: u64 = 5_000;
+/// Time between two searches for overdue writes, in milliseconds.
+const SEARCH_INTERVAL_MS: u64 = 250;
 
 /// Number of one client's delayed writes that proceed together, so that their responses share a
 /// packet.
 const CLIENT_QUANTUM: usize = 16;
 
-/// The queue of delayed writes, and the budgets that decide when they proceed.
+#[derive(Debug)]
+struct Delayed<C> {
+    arrived_ms: u64,
+    flow: Flow,
+    bytes: usize,
+    call: C,
+}
+
+/// The queue of delayed writes, and the budgets that decide when they proceed. The queue needs no
+/// limit of its own, because each write keeps the memory that its client has reserved.
 #[derive(Debug)]
 pub struct Backpressure<C> {
-    /// Each write with its arrival time and size.
-    waiting: FairQueue<(u64, usize, C)>,
-    /// Number of waiting writes by arrival time.
-    arrivals: BTreeMap<u64, usize>,
-    /// When a write last left the queue within the budgets.
+    waiting: FairQueue<Delayed<C>>,
+    /// The queue is searched for overdue writes once a timeout has passed since this time.
+    timed_from_ms: u64,
+    /// When the queue was last empty, or a write left it within the budgets.
     moved_at_ms: u64,
     /// Number of writes that may still join the current batch.
     batch_budget: u64,
     /// Duration of the last WAL sync of entries, in milliseconds.
     sync_ms: u64,
     batch_entries: u64,
-    waiting_bytes: usize,
     /// Bytes of writes that may proceed now.
     byte_budget: usize,
+    /// Bytes of writes that may proceed before the member would reject one for lack of memory.
+    memory_budget: usize,
     /// Number of writes that may proceed now.
     entry_budget: u64,
     /// Whether unflushed changes or unapplied entries exceed the memory limit, so that appends from
@@ -75,13 +80,13 @@ impl<C> Backpressure<C> {
         let Tuning { stall_bytes, stall_entries, batch_entries, .. } = *tuning;
         Backpressure {
             waiting: FairQueue::new(CLIENT_QUANTUM),
-            arrivals: BTreeMap::new(),
+            timed_from_ms: 0,
             moved_at_ms: 0,
             batch_budget: u64::MAX,
             sync_ms: 0,
             batch_entries,
-            waiting_bytes: 0,
             byte_budget: stall_bytes,
+            memory_budget: max_unflushed_bytes,
             entry_budget: stall_entries,
             is_over_memory_limit: false,
             is_nearly_full: false,
@@ -125,6 +130,12 @@ impl<C> Backpressure<C> {
         self.byte_budget = self.byte_budget.min(max_proposed).saturating_sub(proposed);
 
         self.is_over_memory_limit |= received > self.max_unflushed_bytes.max(RECEIVED_BYTES_MIN);
+    }
+
+    /// Takes the size above which the member rejects writes, so that they wait instead.
+    pub fn count_unwritten(&mut self, bytes: usize) {
+        self.memory_budget = self.max_unflushed_bytes.saturating_sub(bytes);
+        self.byte_budget = self.byte_budget.min(self.memory_budget);
     }
 
     /// Recomputes how many writes may proceed from the number of committed but unapplied entries.
@@ -174,10 +185,12 @@ impl<C> Backpressure<C> {
             self.byte_budget == 0 || self.entry_budget == 0 || self.batch_budget == 0;
         // A new write must not overtake the queued ones.
         let must_wait = bytes > 0 && (is_exhausted || !self.waiting.is_empty());
-        if must_wait && self.waiting_bytes + bytes <= WAITING_MAX {
-            self.waiting_bytes += bytes;
-            self.waiting.push(flow, (now_ms, bytes, call));
-            *self.arrivals.entry(now_ms).or_default() += 1;
+        if must_wait {
+            if self.waiting.is_empty() {
+                self.timed_from_ms = now_ms;
+                self.moved_at_ms = now_ms;
+            }
+            self.waiting.push(flow, Delayed { arrived_ms: now_ms, flow, bytes, call });
             return None;
         }
 
@@ -188,25 +201,44 @@ impl<C> Backpressure<C> {
     fn charge(&mut self, bytes: usize) {
         let writes = u64::from(bytes > 0);
         self.byte_budget = self.byte_budget.saturating_sub(bytes);
+        self.memory_budget = self.memory_budget.saturating_sub(bytes);
         self.batch_budget = self.batch_budget.saturating_sub(writes);
         self.entry_budget = self.entry_budget.saturating_sub(writes);
     }
 
-    /// Returns whether a delayed write may proceed. All may once the oldest has waited too long.
+    /// Returns whether a delayed write may proceed.
     pub fn has_ready(&self, now_ms: u64) -> bool {
         if failpoint::mutant!("stalledWritesNotReleased") {
             return false;
         }
-        if self.batch_budget == 0 {
+        if self.waiting.is_empty() || self.batch_budget == 0 || self.memory_budget == 0 {
             return false;
         }
-        let Some(oldest_ms) = self.arrivals.keys().next() else { return false };
-        if now_ms >= oldest_ms + DELAY_MS_MAX {
-            return true;
+
+        let is_stuck = |periods| now_ms >= self.moved_at_ms + periods * STALL_MS;
+        (self.byte_budget > 0 || is_stuck(1)) && (self.entry_budget > 0 || is_stuck(2))
+    }
+
+    /// Removes and returns the writes that have waited for `timeout_ms`. The member rejects those
+    /// that exceed its hard limits.
+    pub fn take_overdue(&mut self, now_ms: u64, timeout_ms: u64) -> Vec<C> {
+        let mut overdue = Vec::new();
+        if self.waiting.is_empty() || now_ms < self.timed_from_ms + timeout_ms {
+            return overdue;
         }
 
-        let is_stuck = |periods| now_ms >= self.moved_at_ms.max(*oldest_ms) + periods * STALL_MS;
-        (self.byte_budget > 0 || is_stuck(1)) && (self.entry_budget > 0 || is_stuck(2))
+        self.timed_from_ms = (now_ms + SEARCH_INTERVAL_MS).saturating_sub(timeout_ms);
+
+        let mut waiting = std::mem::replace(&mut self.waiting, FairQueue::new(CLIENT_QUANTUM));
+        while let Some(write) = waiting.pop() {
+            if now_ms >= write.arrived_ms + timeout_ms {
+                self.charge(write.bytes);
+                overdue.push(write.call);
+            } else {
+                self.waiting.push(write.flow, write);
+            }
+        }
+        overdue
     }
 
     /// Removes and returns the next delayed write if it may proceed.
@@ -222,21 +254,9 @@ impl<C> Backpressure<C> {
     }
 
     fn pop(&mut self) -> Option<C> {
-        let (arrived_ms, bytes, call) = self.waiting.pop()?;
-        self.waiting_bytes -= bytes;
-        match self.arrivals.get_mut(&arrived_ms) {
-            Some(count @ 2..) => *count -= 1,
-            _ => {
-                self.arrivals.remove(&arrived_ms);
-            }
-        }
-
-        let is_empty = self.waiting.is_empty();
-        assert_eq!(self.arrivals.is_empty(), is_empty, "each waiting write has an arrival time");
-        assert_eq!(self.waiting_bytes == 0, is_empty, "exactly the waiting writes are counted");
-
-        self.charge(bytes);
-        Some(call)
+        let write = self.waiting.pop()?;
+        self.charge(write.bytes);
+        Some(write.call)
     }
 
     /// Removes and returns all delayed writes, for shutdown.
@@ -424,47 +444,33 @@ mod tests {
     }
 
     #[test]
-    fn delayed_writes_are_bounded() {
+    fn stuck_writes_proceed_after_one_second_as_far_as_memory_allows() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL, FULL);
-
-        assert_eq!(backpressure.admit(0, Flow::default(), WAITING_MAX, 'a'), None);
-        assert_eq!(backpressure.admit(0, Flow::default(), 1, 'b'), Some('b'));
-
-        assert_eq!(backpressure.pop_ready(STALL_MS), Some('a'));
-        assert_eq!(backpressure.admit(0, Flow::default(), 1, 'c'), None);
-    }
-
-    #[test]
-    fn write_waits_at_most_one_second_for_backend() {
-        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
-        backpressure.update_flush_backlog(FULL, FULL);
+        backpressure.count_unwritten(MAX_UNWRITTEN_BYTES - 8);
         assert_eq!(backpressure.admit(5, Flow::default(), 8, 'a'), None);
         assert_eq!(backpressure.admit(6, Flow::default(), 8, 'b'), None);
 
         assert_eq!(backpressure.pop_ready(4 + STALL_MS), None);
-        assert_eq!(
-            (backpressure.pop_ready(5 + STALL_MS), backpressure.pop_ready(5 + STALL_MS)),
-            (Some('a'), None)
-        );
+        assert_eq!(backpressure.pop_ready(5 + STALL_MS), Some('a'));
+        assert_eq!(backpressure.pop_ready(5 * STALL_MS), None);
 
         assert_eq!(backpressure.drain().collect::<Vec<_>>(), ['b']);
     }
 
     #[test]
-    fn burst_keeps_waiting_while_the_queue_moves() {
-        const MIB: usize = 1 << 20;
-        let tuning = Tuning { stall_bytes: MIB, ..Tuning::default() };
-        let mut queue = Backpressure::new(&tuning, 8 * MIB);
-        for write in 0..20 {
-            queue.admit(0, Flow::default(), MIB, write);
+    fn burst_of_any_size_waits_and_only_overdue_writes_leave() {
+        const TIMEOUT_MS: u64 = 7000;
+        let mut queue = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+        queue.count_unwritten(MAX_UNWRITTEN_BYTES);
+
+        for (client, now_ms) in [(1, 0), (1, 0), (2, 3000), (1, 3000)] {
+            let flow = Flow { client, ..Flow::default() };
+            assert_eq!(queue.admit(now_ms, flow, 4 * FULL, now_ms), None);
         }
 
-        // Each flush lets one write proceed.
-        let mut flush = |now_ms| {
-            queue.update_flush_backlog(0, MIB);
-            std::iter::from_fn(|| queue.pop_ready(now_ms)).count()
-        };
-        assert_eq!([500, 1000, 1500, 2000, DELAY_MS_MAX].map(&mut flush), [1, 1, 1, 1, 15]);
+        assert!(queue.take_overdue(TIMEOUT_MS - 1, TIMEOUT_MS).is_empty());
+        assert_eq!(queue.take_overdue(TIMEOUT_MS, TIMEOUT_MS), [0, 0]);
+        assert_eq!(queue.take_overdue(TIMEOUT_MS + 3000, TIMEOUT_MS), [3000, 3000]);
     }
 }

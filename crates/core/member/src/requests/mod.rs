@@ -10,6 +10,7 @@ pub mod held;
 pub mod ids;
 pub mod leases;
 pub mod proposals;
+pub mod refusal;
 pub mod replies;
 pub mod request;
 pub mod tokens;

@@ -149,6 +149,11 @@ impl<T> Proposals<T> {
         self.submitted.insert(id, (term, data));
     }
 
+    /// Returns the term in which raft last accepted the pending proposal `id`.
+    pub fn submitted_term(&self, id: u64) -> Option<Term> {
+        self.submitted.get(&id).map(|(term, _)| *term)
+    }
+
     /// Records that proposal `id`, if it is pending, copies `values` with an estimated `bytes`.
     pub fn set_copies(&mut self, id: u64, values: usize, bytes: usize) {
         if values > 0 && self.contains(id) {

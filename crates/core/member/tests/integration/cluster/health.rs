@@ -245,7 +245,11 @@ fn overloaded_leader_that_drops_proposals_does_not_step_down() {
     cluster.node(1).disk.inject(Fault::Full(0));
     let is_full = (0..200).any(|_| cluster.call(1, large_put()) == Err(api::Error::NoSpace));
     assert!(is_full);
+    assert_eq!(cluster.call(2, large_put()), Err(api::Error::NoSpace));
 
+    // Also lose the refusals, which a Go etcd follower does not get.
+    cluster.filter =
+        Box::new(|message| message.kind != MessageType::MsgTimeoutNow && !message.reject);
     write_for(&mut cluster, 30);
     assert_eq!(cluster.node(1).member.stats().counters.actions.get(Action::StepDown), 0);
     assert!(leads(&cluster, 1));

@@ -573,11 +573,12 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
     for n in 0..50 {
         cluster.submit(others[n % 2], big());
     }
-    assert!(
-        (5..=7).contains(&(last(&mut cluster) - before)),
-        "{} proposals were accepted",
-        last(&mut cluster) - before
-    );
+    let accepted = last(&mut cluster) - before;
+    assert!((14..=17).contains(&accepted), "{accepted} proposals were accepted");
+
+    // The clients of the other proposals learn that at once.
+    let is_refused = |result: &&_| **result == Err(api::Error::RequestTooManyRequests);
+    assert_eq!(cluster.responses.values().filter(is_refused).count() as u64, 50 - accepted);
 
     cluster.stalled.clear();
     // Flush the backends, so that unflushed changes drop below `max_unwritten_bytes` and writes are
@@ -588,6 +589,30 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
     cluster.advance(TICK_MS);
     cluster.put(leader, "later");
     assert_eq!(cluster.hashes().len(), 1);
+}
+
+#[test]
+fn nospace_that_a_client_has_raised_stays_across_restarts_until_it_is_disarmed() {
+    use pb::alarm_request::AlarmAction;
+
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    let alarm = |action: AlarmAction| {
+        let alarm = pb::AlarmType::Nospace.into();
+        Request::Alarm(pb::AlarmRequest { action: action.into(), member_id: leader, alarm })
+    };
+    cluster.call(leader % 3 + 1, alarm(AlarmAction::Activate)).unwrap();
+
+    for _ in 0..2 {
+        cluster.advance(30_000);
+        cluster.run_jobs();
+        assert_eq!(cluster.call(leader, put("k")), Err(api::Error::NoSpace));
+        cluster.restart(leader);
+    }
+
+    cluster.advance(5000);
+    cluster.call(leader, alarm(AlarmAction::Deactivate)).unwrap();
+    cluster.put(leader, "k");
 }
 
 /// The NOSPACE alarm cannot be proposed during a leadership transfer. The client must still get
