@@ -8,7 +8,7 @@ use crate::cancellation::{Cancellation, deadline_exceeded};
 use crate::handler::HttpHandler;
 use crate::header_log;
 use crate::member_api::{Caller, MemberApi};
-use crate::memory::{CallMemory, Reservation};
+use crate::memory::{CallMemory, Reservation, cover_for_monitoring};
 use crate::messages::MessageReader;
 use crate::methods::{Kind, Method, Service};
 use crate::request_body::RequestBody;
@@ -142,6 +142,7 @@ fn serve_http<M: MemberApi>(
     }
 
     let is_http1 = request.version() != http::Version::HTTP_2;
+    let is_get = request.method() == http::Method::GET;
     let pending = (server.http)(server.clone(), protocols, conn.clone(), request);
 
     Call::boxed(Box::pin(async move {
@@ -158,8 +159,17 @@ fn serve_http<M: MemberApi>(
             owner.set_idle();
         }
 
-        // A refusal has closed the connection, so the empty body is never sent.
-        response.map(|body| body.covered(Reservation::new(&owner)).unwrap_or(Body::Empty))
+        response.map(|body| {
+            if is_get
+                && let Body::Text(text) = &body
+                && let Some(text) = cover_for_monitoring(text)
+            {
+                return Body::Text(text);
+            }
+
+            // A refusal has closed the connection, so the empty body is never sent.
+            body.covered(Reservation::new(&owner)).unwrap_or(Body::Empty)
+        })
     }))
 }
 

@@ -13,7 +13,7 @@ use metrics::Limit;
 use parking_lot::Mutex;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tonic::Status;
 
 /// Size in bytes up to which a request or a response is not counted, because the cost of its stream
@@ -315,6 +315,15 @@ pub fn with_reservation(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     let mut reservation = Reservation::new(owner);
     reservation.hold(Purpose::State, data.len())?;
     Ok(reservation.attach(data))
+}
+
+/// Counts the response `data` against an allowance that no other client can use up, if it fits. A
+/// scrape of `/metrics` would otherwise be the largest holder when many small clients fill memory.
+pub(crate) fn cover_for_monitoring(data: &Bytes) -> Option<Bytes> {
+    static ALLOWANCE: Semaphore = Semaphore::const_new(2 << 20);
+
+    let permit = ALLOWANCE.try_acquire_many(u32::try_from(data.len()).ok()?).ok()?;
+    Some(guarded(data.clone(), permit))
 }
 
 /// Returns `data` in a form that keeps `guard` alive until the last clone or slice of it is

@@ -153,6 +153,9 @@ pub struct Accountant<C, W> {
     /// The measured memory that no claim covers.
     own: usize,
     capacity: usize,
+    /// The capacity plus what it has lost under requests that were already admitted. The margins
+    /// start here, so that those requests neither displace others nor are displaced for the loss.
+    admitted: usize,
     /// The capacity of an otherwise idle process.
     idle_capacity: usize,
     total: Balance,
@@ -174,6 +177,7 @@ impl<C, W> Default for Accountant<C, W> {
         Accountant {
             own: 0,
             capacity: usize::MAX / 2,
+            admitted: usize::MAX / 2,
             idle_capacity: usize::MAX / 2,
             total: Balance::default(),
             hosts: BTreeMap::new(),
@@ -201,6 +205,9 @@ impl<C: Connection, W> Accountant<C, W> {
         let minimum = target / 6;
         self.capacity = target.saturating_sub(self.own).max(minimum);
         self.idle_capacity = target.saturating_sub(fixed).max(minimum);
+
+        let in_use = self.used().min(self.capacity + self.total.in_flight());
+        self.admitted = self.admitted.min(in_use).max(self.capacity);
         self.start_waiters();
     }
 
@@ -239,7 +246,7 @@ impl<C: Connection, W> Accountant<C, W> {
     /// Returns `false`, and keeps `old`, if it does not fit and no larger holder can yield.
     pub fn try_hold(&mut self, connection: &C, old: Claim, new: Claim) -> bool {
         let growth = new.bytes.saturating_sub(old.bytes);
-        let limit = self.capacity + self.margin();
+        let limit = self.admitted + self.margin();
 
         if growth > 0 && self.used() + growth > limit {
             let is_small = self.balance_of(connection).used() + growth <= SMALL_BYTES;
@@ -358,7 +365,7 @@ impl<C: Connection, W> Accountant<C, W> {
         let used = self.used() + bytes;
 
         if in_flight + bytes <= SMALL_BYTES {
-            used <= self.capacity + 2 * self.margin()
+            used <= self.admitted + 2 * self.margin()
         } else if bytes <= SMALL_BYTES {
             used <= self.capacity
         } else {
@@ -440,7 +447,7 @@ impl<C: Connection, W> Accountant<C, W> {
 
     /// Leaves out running requests, because closing every connection would not free their memory.
     fn reserve_end(&self) -> usize {
-        self.capacity + 2 * self.margin() + self.total.work
+        self.admitted + 2 * self.margin() + self.total.work
     }
 
     /// Closes the largest holders if small connections have used up the reserve.
@@ -611,5 +618,23 @@ mod tests {
 
         let decisions = accountant.take_decisions();
         assert!(matches!(decisions[..], [Decision::Close(1), Decision::Close(2)]), "{decisions:?}");
+    }
+
+    #[test]
+    fn admitted_request_outlasts_a_loss_of_capacity_and_leaves_the_margin_free() {
+        const MIB: usize = 1 << 20;
+        let mut accountant = Accountant::<u32, ()>::default();
+        accountant.measure(96 * MIB, 8 * MIB, 8 * MIB);
+        let work = accountant.try_start(&0, 80 * MIB).unwrap();
+
+        // The allocator has yet to return the first copy of the response.
+        let response = Claim { purpose: Purpose::Transit, bytes: 40 * MIB };
+        assert!(accountant.try_hold(&0, work, response));
+        accountant.measure(96 * MIB, 110 * MIB, 8 * MIB);
+
+        let put = Claim { purpose: Purpose::State, bytes: MIB };
+        assert!(accountant.try_hold(&1, Claim::default(), put));
+        assert!(accountant.try_start(&2, MIB).is_none());
+        assert!(accountant.take_decisions().is_empty());
     }
 }

@@ -12,6 +12,7 @@ use oxetcd_e2e::request::{self, Op as _};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
 use prost::Message as _;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::sync::Arc;
@@ -625,4 +626,27 @@ async fn flood_of_any_method_or_path_stays_below_the_limit() {
         }
     }
     assert_eq!(failures, []);
+}
+
+#[tokio::test]
+async fn metrics_are_served_while_small_connections_fill_the_memory() {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+
+    let dir = TempDir::new("crowded-metrics");
+    let server = start(&dir, 128);
+    let watch = |id, _| call(id, request::WATCH, &[]);
+    let crowd = Attack { name: "watches", connections: 1, streams: 3, frames: Box::new(watch) };
+
+    let no_eviction = r#"oxetcd_limit_reached_total{limit="memory_eviction"} 0"#;
+    let mut connections = Vec::new();
+    let mut crowded_scrapes = 0;
+    while crowded_scrapes < 20 {
+        assert!(connections.len() < 4000, "no connection was closed");
+        connections.extend((0..50).flat_map(|_| crowd.launch(&server)));
+
+        let (status, metrics) = oxetcd_e2e::http::get(&server.client_address(), "/metrics");
+        assert!(status.contains("200 OK"), "{status}");
+        crowded_scrapes += u32::from(!metrics.contains(no_eviction));
+    }
 }
