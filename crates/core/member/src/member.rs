@@ -142,28 +142,26 @@ impl<T> Member<T> {
     pub(crate) fn tick(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
 
-        let mut ticks = 0;
-        while self.next_tick_ms <= self.now_ms {
-            self.next_tick_ms += self.config.tick_ms;
-            ticks += 1;
-            // After a process pause, give raft less than an election timeout of ticks. A follower
-            // that has just heard from the leader must not campaign only because it was paused.
-            if ticks < self.config.election_ticks {
-                self.raft.tick();
-            }
+        // Raft loses the ticks that this member has missed, as in Go etcd. A member that was paused
+        // or short of CPU has not read its peers' messages, and must not count that against them.
+        let is_due = self.next_tick_ms <= self.now_ms;
+        if is_due {
+            let ticks = (self.now_ms - self.next_tick_ms) / self.config.tick_ms + 1;
+            self.next_tick_ms += ticks * self.config.tick_ms;
+            self.raft.tick();
         }
 
         if !failpoint::mutant!("revokeGuardForgotten") {
             self.update_leadership();
         }
 
-        if ticks > 0 {
+        if is_due {
             self.run_timers();
         }
         self.tick_compaction();
     }
 
-    /// Runs the timers of the components, once after one or more raft ticks.
+    /// Runs the timers of the components after a raft tick.
     ///
     /// The caller has updated `leader_term`, on which every leader-only timer relies. The comments
     /// state the other dependencies. The remaining timers are independent of each other.

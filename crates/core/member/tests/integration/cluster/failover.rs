@@ -118,3 +118,28 @@ fn relay_that_refuses_all_peers_for_a_moment_causes_no_election() {
         assert_eq!(cluster.node(one).member.applied().header().raft_term, term);
     }
 }
+
+#[test]
+fn members_do_not_count_their_own_delay_against_their_peers() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    let term = cluster.node(leader).member.raft().basic_status().hard_state.term;
+
+    // Each member runs a few times before it gets to read its messages.
+    let mut unread = Vec::new();
+    for _ in 0..4 {
+        cluster.now_ms += 8 * TICK_MS;
+        for id in 1..=3 {
+            unread.extend(cluster.step(id));
+        }
+    }
+    for message in unread {
+        cluster.send(message);
+    }
+    cluster.stabilize();
+
+    for id in 1..=3 {
+        let status = cluster.node(id).member.raft().basic_status();
+        assert_eq!((status.leader, status.hard_state.term), (MemberId(leader), term));
+    }
+}
