@@ -453,8 +453,8 @@ pub struct AppEncoder {
 }
 
 impl AppEncoder {
-    /// Appends a MsgApp: only its entries and commit index if it continues the previous one, and
-    /// the full message otherwise.
+    /// Appends a message: only its entries and commit index if it continues the previous MsgApp,
+    /// and the full message otherwise.
     pub fn put(&mut self, buffer: &mut BytesMut, message: &Message) {
         if self.is_continuation(message) {
             self.put_entries(buffer, message);

@@ -45,7 +45,7 @@ const HEARTBEAT: Duration = Duration::from_millis(IO_TIMEOUT.as_millis() as u64 
 /// The two types of stream to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Carries only MsgApp messages, in msgappv2 framing.
+    /// Carries appends and proposals, in msgappv2 framing.
     App,
     /// Carries the raft messages that do not go over the MsgApp stream, such as heartbeats and
     /// votes.

@@ -190,7 +190,9 @@ impl Peer {
         let mut message = message;
         let streams: &[&Writer] = match message.kind {
             MessageType::MsgSnap => &[],
-            MessageType::MsgApp => &[&self.app, &self.message],
+            // Go etcd sends proposals on the other stream, but reads them from either. There, large
+            // ones would hold up heartbeat responses until the leader steps down.
+            MessageType::MsgApp | MessageType::MsgProp => &[&self.app, &self.message],
             _ => &[&self.message],
         };
         for stream in streams {

@@ -55,6 +55,29 @@ fn incomplete_large_post_is_progress() {
 }
 
 #[test]
+fn heartbeat_response_overtakes_large_proposals() {
+    const PROPOSALS: u64 = 16;
+    let nodes = cluster(&[1, 2]);
+    wait_for_stream(&nodes[0], &nodes[1], T::MsgApp);
+    wait_for_stream(&nodes[0], &nodes[1], T::MsgHeartbeat);
+
+    let entry = Entry { data: vec![0; 4 << 20].into(), ..Entry::default() };
+    for n in 1..=PROPOSALS {
+        let mut proposal = nodes[0].message(T::MsgProp, 2, n);
+        proposal.entries = vec![entry.clone()];
+        nodes[0].send(proposal);
+    }
+    nodes[0].send(nodes[0].message(T::MsgHeartbeatResp, 2, 0));
+
+    let first = nodes[1].member.wait("either message", |event| match event {
+        Event::Received(m) if m.kind == T::MsgHeartbeatResp => Some(m.kind),
+        Event::Received(m) if m.index == LogIndex(PROPOSALS) => Some(m.kind),
+        _ => None,
+    });
+    assert_eq!(first, T::MsgHeartbeatResp);
+}
+
+#[test]
 fn only_large_messages_on_a_stream_are_progress() {
     let nodes = cluster(&[1, 2]);
     wait_for_stream(&nodes[0], &nodes[1], T::MsgApp);
