@@ -205,6 +205,11 @@ impl Expiry {
         let mut renewals = self.0.clone();
         while renewals.changed().await.is_ok() {}
     }
+
+    /// Returns whether [`Expiry::renewals_ended`] would complete at once.
+    pub fn have_renewals_ended(&self) -> bool {
+        self.0.has_changed().is_err()
+    }
 }
 
 /// Keeps a lease alive in the background. Dropping it lets the lease expire.

@@ -7,7 +7,10 @@
 //! A request without a response can still be applied much later. [`api::recipes`] explains why a
 //! late deletion is harmless. A late enqueue, however, would create a key that has no owner and
 //! blocks all other contenders. After such a request, a *sweeper* task therefore watches the key
-//! for as long as the lease exists, and deletes it whenever no contender uses it.
+//! for as long as the session lasts, and deletes it whenever no contender uses it.
+//!
+//! Once the session has ended, another process may resume the lease and win with the same key. A
+//! task then deletes the key only if this process is known to have written it last.
 
 use super::local_queue::{Claim, LocalQueue, Permit};
 use super::session::Session;
@@ -24,7 +27,7 @@ use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 use pb::watch_create_request::FilterType;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
@@ -75,6 +78,8 @@ pub struct Hold {
     pub session: Session,
     pub key: Bytes,
     pub grant: Grant,
+    /// The revision of the last acknowledged change of the key's value, or 0.
+    pub value_revision: Arc<AtomicI64>,
     released: watch::Receiver<Released>,
     _claim: Claim,
     /// The task releases the key when this is dropped.
@@ -123,9 +128,11 @@ impl Hold {
         let (outcome_sender, outcome) = oneshot::channel();
         let (released_sender, released) = watch::channel(None);
         let (interest, caller_left) = oneshot::channel();
+        let value_revision = Arc::<AtomicI64>::default();
         let task = Task {
             slot,
             value,
+            value_revision: value_revision.clone(),
             if_taken,
             released: released_sender,
             _claim: claim.clone(),
@@ -136,7 +143,15 @@ impl Hold {
         // The task ends without an outcome only after the session has.
         let grant = outcome.await.unwrap_or(Err(Refusal::Failed(Error::SessionExpired)))?;
         let session = session.clone();
-        Ok(Hold { session, key, grant, released, _claim: claim, _interest: interest })
+        Ok(Hold {
+            session,
+            key,
+            grant,
+            value_revision,
+            released,
+            _claim: claim,
+            _interest: interest,
+        })
     }
 
     pub fn is_owner(&self) -> pb::Compare {
@@ -180,6 +195,7 @@ struct Slot {
 struct Task {
     slot: Slot,
     value: Option<Bytes>,
+    value_revision: Arc<AtomicI64>,
     if_taken: IfTaken,
     released: watch::Sender<Released>,
     _claim: Claim,
@@ -285,10 +301,13 @@ impl Task {
         let is_unchanged = recipes::modified_at(&contender.key, contender.mod_revision());
         let request = put_value_txn(&contender.key, is_unchanged, value.clone());
 
-        match self.slot.client.send(request).await?.succeeded {
-            true => Ok(()),
-            false => Err(tonic::Status::unavailable("the key has changed; trying again").into()),
+        let response = self.slot.client.send(request).await?;
+        if !response.succeeded {
+            return Err(tonic::Status::unavailable("the key has changed; trying again").into());
         }
+
+        self.value_revision.fetch_max(response.revision(), Ordering::Relaxed);
+        Ok(())
     }
 
     /// Waits until the key is the oldest in its queue.
@@ -357,7 +376,7 @@ impl Task {
         let mut release = Release {
             key: contender.key.clone(),
             create_revision: Some(contender.create_revision),
-            mod_revision: contender.mod_revision(),
+            mod_revision: contender.mod_revision().max(self.value_revision.load(Ordering::Relaxed)),
         };
 
         while let Err(error) = self.slot.delete(&mut release).await {
@@ -390,12 +409,13 @@ impl Slot {
         self.delete(&mut Release { key, create_revision: None, mod_revision: 0 }).await
     }
 
-    /// Runs `release` to its end, and returns a revision at which its key was gone.
+    /// Runs `release` to its end, and returns a revision at which its key was gone, or may have
+    /// belonged to the next user of the lease.
     async fn delete(&self, release: &mut Release) -> Result<i64, Error> {
         loop {
             let response = self.client.send_repeatable(release.txn()).await?;
             let revision = response.revision();
-            if release.on_response(response) {
+            if release.on_response(response) || self.expiry.have_renewals_ended() {
                 return Ok(revision);
             }
         }
@@ -417,7 +437,7 @@ impl Slot {
             };
             tokio::select! {
                 () = sweeps => {}
-                () = slot.until_lease_is_gone() => {}
+                () = slot.expiry.renewals_ended() => {}
             }
             slot.queue.has_sweeper.store(false, Ordering::Relaxed);
         });

@@ -15,6 +15,7 @@ use api::recipes;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 /// A named leader election. Candidates lead in the order of their arrival.
@@ -154,7 +155,12 @@ impl LeaderGuard {
     pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<(), Error> {
         let request = put_value_txn(self.key(), self.is_leader(), copy(value));
         let response = self.0.session.client.send(request).await?;
-        if response.succeeded { Ok(()) } else { Err(Error::NotLeader) }
+        if !response.succeeded {
+            return Err(Error::NotLeader);
+        }
+
+        self.0.value_revision.fetch_max(response.revision(), Ordering::Relaxed);
+        Ok(())
     }
 
     /// Ends the term, and waits until its key is gone. It never deposes a later leader.

@@ -60,8 +60,8 @@ impl Session {
     /// The session takes over the lease's keys in locks and elections, so a restarted process gets
     /// back what it held, with the same fencing token.
     ///
-    /// Give a lease to another process only after this one has exited. Otherwise both could hold
-    /// its locks, and the cleanup tasks of this process could delete the other's keys.
+    /// Give a lease to another process only after its sessions in this one have ended. Otherwise
+    /// both could hold its locks.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {

@@ -150,6 +150,24 @@ async fn key_that_arrives_after_its_contender_has_left_is_removed() {
     let guard = mutex.lock().await.unwrap();
     client.send(api::recipes::enqueue_txn(b"l", session.lease(), None)).await.unwrap();
     timeout(Duration::from_secs(1), guard.lost()).await.expect_err("a held key must stay");
+
+    // The last enqueue could be that of a process which has resumed the lease.
+    let lease = session.lease();
+    drop((session, mutex, guard));
+    client.send(api::recipes::enqueue_txn(b"l", lease, None)).await.unwrap();
+    let deletion = timeout(Duration::from_secs(1), wait_for_queue_len(&client, "l", 0));
+    deletion.await.expect_err("an ended session must not delete the key of its successor");
+}
+
+#[tokio::test]
+async fn leader_that_is_dropped_with_its_session_resigns_after_a_proclamation() {
+    let (_dir, _server, client) = serve("election-dropped").await;
+    let session = Session::new(&client, 600).await.unwrap();
+    let leader = Election::new(&session, "e").campaign("old").await.unwrap();
+    leader.proclaim("new").await.unwrap();
+
+    drop((session, leader));
+    wait_for_queue_len(&client, "e", 0).await;
 }
 
 #[tokio::test]
