@@ -35,8 +35,8 @@ const SESSION_TTL: i64 = 60;
 /// Delay before repeating a request that failed because there is no leader or the member is
 /// overloaded.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long after its start an Unlock or Resign may still follow a change of the key. After a
-/// longer delay, the client may have given up unnoticed, and acquired the lock again.
+/// How long after its start an Unlock or Resign may still follow a change of the key, at a member
+/// that has been cut off. The client may then have given up unnoticed, and acquired the lock again.
 const RELEASE_RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// The start of the reason for which a watcher over a limit is canceled.
@@ -293,6 +293,8 @@ impl<M: MemberApi> Services<M> {
         create_revision: Option<i64>,
     ) -> Result<Option<pb::ResponseHeader>, Error> {
         let started = Instant::now();
+        let mut leader_known = self.member.leader_known();
+        let had_leader = *leader_known.borrow_and_update();
 
         // The local state almost always has the current mod revision, and costs no round trip.
         let get = pb::RangeRequest { key: key.clone(), serializable: true, ..Default::default() };
@@ -306,7 +308,9 @@ impl<M: MemberApi> Services<M> {
             if release.on_response(response) {
                 return Ok(header);
             }
-            if started.elapsed() > RELEASE_RETRY_MAX {
+
+            let was_cut_off = !had_leader || leader_known.has_changed().unwrap_or(true);
+            if was_cut_off && started.elapsed() > RELEASE_RETRY_MAX {
                 return Err(Error::Timeout);
             }
         }
