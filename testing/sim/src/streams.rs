@@ -633,27 +633,19 @@ impl Streams {
         let client = &mut self.clients[client_index];
         let id = response.watch_id;
 
-        // The server cancels a watcher on its own for only two reasons.
-        let is_denied = response.cancel_reason.ends_with(api::Error::PermissionDenied.message());
-        let is_compacted = response.compact_revision != 0;
-        if !is_denied && !is_compacted {
+        // The server cancels a watcher on its own only for a compaction.
+        let start_revision = response.compact_revision;
+        if start_revision == 0 {
             return client.confirm_cancel(response);
         }
 
         let watcher =
             client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
-        let start_revision = if is_denied {
-            // The watcher's user lost read permission. The new request must be denied too, unless
-            // the permission has been granted again.
-            watcher.cursor
-        } else {
-            watcher.compacted(response, model)?;
-            client.ended.insert(id);
+        watcher.compacted(response, model)?;
+        client.ended.insert(id);
 
-            // Do not count watchers whose start revision was already compacted at their creation.
-            self.compacted += u64::from(response.compact_revision > watcher.compacted_at_creation);
-            response.compact_revision
-        };
+        // Do not count watchers whose start revision was already compacted at their creation.
+        self.compacted += u64::from(start_revision > watcher.compacted_at_creation);
 
         let request =
             pb::WatchCreateRequest { start_revision, watch_id: 0, ..watcher.spec.request };

@@ -16,10 +16,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use store::watch::Burst;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::{Sleep, sleep};
 use tokio_stream::Stream;
+
+/// How long a watch stream stays open, without events, after its user has lost a permission. Tools
+/// edit a role by revoking and granting again, and the client must resume only after that.
+const DENIAL_DELAY: Duration = Duration::from_secs(1);
 use tonic::Status;
 
 /// Number of items in a watch stream's outbox from which its delivery is behind.
@@ -57,6 +63,8 @@ pub(crate) struct WatchResponseStream {
     ledger: WatchLedger,
     spans: Option<WatchSpans>,
     ended: bool,
+    /// Runs from the loss of a permission until the stream ends.
+    denial: Option<Pin<Box<Sleep>>>,
 }
 
 /// Watch responses that differ only in their watch ID. They share pre-encoded events, and the
@@ -191,6 +199,7 @@ impl WatchResponseStream {
             ledger,
             spans: None,
             ended: false,
+            denial: None,
         }
     }
 
@@ -265,6 +274,12 @@ impl Stream for WatchResponseStream {
         }
 
         let (responses, count) = loop {
+            if let Some(delay) = &mut this.denial {
+                ready!(delay.as_mut().poll(cx));
+                this.ended = true;
+                let message = api::Error::PermissionDenied.message();
+                return Poll::Ready(Some(Err(Status::unavailable(message))));
+            }
             if let Err(err) = ready!(this.poll_reserved(cx)) {
                 this.ended = true;
                 return Poll::Ready(Some(Err(err)));
@@ -295,6 +310,9 @@ impl Stream for WatchResponseStream {
                 Some(WatchOutput::Burst(burst)) => {
                     this.reserve(&burst);
                     this.burst = Some(BurstResponses { burst, sent: 0 })
+                }
+                Some(WatchOutput::Revoked(api::Error::PermissionDenied)) => {
+                    this.denial = Some(Box::pin(sleep(DENIAL_DELAY)));
                 }
                 Some(WatchOutput::Revoked(err)) => {
                     this.ended = true;

@@ -31,9 +31,10 @@ impl WatchAccess {
     /// hub, with a state at least as new as that input, so that no event that follows a revocation
     /// is delivered.
     ///
-    /// A watcher whose user may no longer read its keys is canceled. A stream whose credentials are
-    /// revoked or missing is closed in the hub and returned with the reason; the caller must end
-    /// it, so that its client authenticates again.
+    /// A stream whose credentials are revoked or missing, or that has a watcher whose keys its user
+    /// may no longer read, is closed in the hub and returned with the reason. The caller must end
+    /// it, so that its client creates the watchers again. Canceling only the watcher would go
+    /// unreported, because clientv3 and python-etcd3 drop the reason.
     pub fn review(
         &mut self,
         auth: &Auth,
@@ -49,13 +50,13 @@ impl WatchAccess {
 
         let mut ended = Vec::new();
         for (&stream, principal) in &self.principals {
-            match principal.require_user(auth) {
-                Ok(auth_info) => hub.cancel_denied(
-                    stream,
-                    |key, end| auth.check(&auth_info, key, end, AccessType::Read),
-                    out,
-                ),
-                Err(error) => ended.push((stream, error)),
+            let access = principal.require_user(auth).and_then(|auth_info| {
+                hub.check_watchers(stream, |key, end| {
+                    auth.check(&auth_info, key, end, AccessType::Read)
+                })
+            });
+            if let Err(error) = access {
+                ended.push((stream, error));
             }
         }
 

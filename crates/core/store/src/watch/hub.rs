@@ -328,33 +328,20 @@ impl Hub {
         self.read_history(out);
     }
 
-    /// Cancels each watcher of `stream` whose key and range end `check` rejects, with the error as
-    /// the reason.
-    pub fn cancel_denied(
-        &mut self,
+    /// Runs `check` on the key and range end of each watcher of `stream`.
+    ///
+    /// # Errors
+    /// Returns the first error of `check`.
+    pub fn check_watchers(
+        &self,
         stream: StreamId,
         check: impl Fn(&[u8], &[u8]) -> Result<(), api::Error>,
-        out: &mut Vec<Effect>,
-    ) {
-        let Some(state) = self.streams.get(&stream) else { return };
-        let mut denied = Vec::new();
-        for (id, watcher) in &state.watchers {
-            if let Err(error) = check(&watcher.filter.key, &watcher.filter.end) {
-                denied.push((*id, error));
-            }
-        }
-
-        for (watch_id, error) in denied {
-            self.remove(stream, watch_id);
-            let response = pb::WatchResponse {
-                header: Some(self.header(self.revision)),
-                watch_id,
-                canceled: true,
-                cancel_reason: cancel_reason(&error),
-                ..Default::default()
-            };
-            self.send(stream, response, out);
-        }
+    ) -> Result<(), api::Error> {
+        let Some(state) = self.streams.get(&stream) else { return Ok(()) };
+        state
+            .watchers
+            .values()
+            .try_for_each(|watcher| check(&watcher.filter.key, &watcher.filter.end))
     }
 
     fn header(&self, revision: Revision) -> pb::ResponseHeader {

@@ -476,14 +476,18 @@ impl Watcher {
 
     /// Forwards an upstream cancellation to the client.
     fn cancel(self, response: &pb::WatchResponse) {
-        let token_errors =
-            [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
+        let access_errors = [
+            api::Error::InvalidAuthToken,
+            api::Error::AuthOldRevision,
+            api::Error::UserEmpty,
+            api::Error::PermissionDenied,
+        ];
         if self.created
             && let Some(error) =
-                token_errors.iter().find(|error| response.cancel_reason.ends_with(error.message()))
+                access_errors.iter().find(|error| response.cancel_reason.ends_with(error.message()))
         {
-            // The cluster canceled a running watch because its token is stale or missing. Fail the
-            // client's whole stream, as a member does, so that the client authenticates again.
+            // The cluster canceled a running watch because its access has ended. Fail the client's
+            // whole stream, as a member does, so that the client tries again or reports why not.
             return self.outbox.fail(tonic::Status::unavailable(error.message()));
         }
 

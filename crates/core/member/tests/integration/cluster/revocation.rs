@@ -8,7 +8,7 @@ use api::{ClusterId, Error, MemberId, Revision, Term};
 use member::access::{Client, User};
 use member::{Principal, Request, WatchAccess};
 use std::sync::Arc;
-use store::watch::{Config, Effect, Hub, Input, StreamId};
+use store::watch::{Config, Hub, Input, StreamId};
 
 /// A dummy password hash for new users: "x" in base64.
 const HASH: &str = "eA==";
@@ -217,12 +217,12 @@ fn write_that_an_auth_change_overtakes_is_authorized_again() {
 }
 
 /// Opens a stream as `principal` that watches the keys `a` (ID 0) and `b` (ID 1), applies
-/// `changes`, and returns the canceled watchers or the error that ended the stream.
+/// `changes`, and returns the error that ended the stream, if any.
 fn watch_through(
     principal: impl Fn(u64) -> Principal,
     before: &[Request],
     changes: &[Request],
-) -> Result<Vec<i64>, Error> {
+) -> Result<(), Error> {
     let mut cluster = Cluster::new(&[1]);
     let leader = cluster.leader();
     set_up(&mut cluster, leader);
@@ -263,28 +263,19 @@ fn watch_through(
         return Err(reason);
     }
 
-    assert_eq!(hub.counts().watchers + out.len(), 2);
-    let canceled = out.into_iter().map(|effect| match effect {
-        Effect::Send { response, .. }
-            if response.canceled && response.cancel_reason.ends_with("permission denied") =>
-        {
-            response.watch_id
-        }
-        other => panic!("{other:?}"),
-    });
-    Ok(canceled.collect())
+    assert_eq!((hub.counts().watchers, out.len()), (2, 0));
+    Ok(())
 }
 
 #[test]
 fn watches_end_exactly_when_their_access_is_revoked() {
     let recreate = vec![delete_user("alice"), add_user("alice", HASH), grant_role("alice", "r")];
-    let none = Ok(vec![]);
-    let both = Ok(vec![0, 1]);
+    let none = Ok(());
+    let denied = Err(Error::PermissionDenied);
     let ended = Err(Error::InvalidAuthToken);
 
     // Each case lists the auth changes, then the expected result for a client with a token and for
-    // one with a certificate. A result is the canceled watch IDs, or the error that ends the
-    // stream.
+    // one with a certificate.
     let cases = [
         (
             vec![add_role("s"), add_user("bob", HASH), change_password("root")],
@@ -293,10 +284,10 @@ fn watches_end_exactly_when_their_access_is_revoked() {
         ),
         (vec![DISABLE, ENABLE], none.clone(), none.clone()),
         (vec![DISABLE, delete_user("alice")], none.clone(), none.clone()),
-        (vec![revoke_key("r", "b")], Ok(vec![1]), Ok(vec![1])),
-        (vec![revoke_role("alice", "r")], both.clone(), both.clone()),
-        (vec![delete_role("r")], both.clone(), both.clone()),
-        (vec![delete_user("alice")], ended.clone(), both),
+        (vec![revoke_key("r", "b")], denied.clone(), denied.clone()),
+        (vec![revoke_role("alice", "r")], denied.clone(), denied.clone()),
+        (vec![delete_role("r")], denied.clone(), denied.clone()),
+        (vec![delete_user("alice")], ended.clone(), denied),
         (vec![change_password("alice")], ended.clone(), none.clone()),
         (recreate, ended, none),
     ];
