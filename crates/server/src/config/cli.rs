@@ -7,7 +7,7 @@
 
 use super::backup_names::{self, BackupUrls};
 use super::keys::{self, KeyMatch};
-use super::removed::{REMOVED, Removed, Sources, not_applied};
+use super::removed::{REMOVED, Removed, Sources};
 use super::table::{Config, FLAGS, Flag, IGNORED};
 use super::{RAFT_TIMEOUT_MIN, defaults, file};
 use crate::logging::{Level, LogRecord};
@@ -321,8 +321,7 @@ fn apply_removed_settings(
 
         let variable = flag_to_env(old.name);
         if let Some(value) = variables.get(variable.as_str()).filter(|value| !value.is_empty()) {
-            let applied = sources.apply_removed(config, old, &variable, value);
-            logs.push(applied.unwrap_or_else(not_applied));
+            logs.push(sources.apply_leftover(config, old, &variable, value));
         }
     }
 

@@ -158,27 +158,14 @@ fn write_removed_table(out: &mut String) {
 const UNKNOWN_KEYS: &str = "
 ## Unknown keys
 
-Go etcd ignores keys that it does not know. Here each one causes a warning that names the right \
-                            key, if there is one.
-Fix these keys before going back to Go etcd.
+A key that Go etcd does not know is ignored, with a warning that names the right key if there is one.
 
-* A key is applied if its meaning is clear: a flag's name (`client-cert-auth` or `peer-cert-file` \
-                            at the top level), other
-  punctuation (`data_dir`, `dataDir`), a top-level key inside a TLS section, or up to two typing \
-                            errors.
-* Such a key is never applied to a setting that only oxetcd has, or to `force-new-cluster`, \
-                            `unsafe-no-fsync` or
-  `v2-deprecation`. It is not applied to `name`, `data-dir` or `wal-dir` if the directory that Go \
-                            etcd would use already has a WAL.
-* It prevents the start if it resembles a `restore-*` setting, `backup-recipients` or \
+* It prevents the start if ignoring it would do harm: if it would restrict access to a TLS listener, like \
+                            `client-cert-auth: true`
+  at the top level, or if it names a directory with a WAL while the member would otherwise start empty.
+* It also prevents the start if it resembles a `restore-*` setting, `backup-recipients` or \
                             `backup-auth-key-file`. With a backup or
   restore URL, so does any key or variable that resembles a `backup-*` or `restore-*` setting.
-* If it contradicts the right key, it is ignored. A TLS or auth setting prevents the start \
-                            instead, unless it has a typing
-  error or holds the default value.
-* A misplaced CA file is ignored if `client-cert-auth: false` is set, because it would make client \
-                            certificates mandatory.
-* Keys inside an unknown section are not applied.
 * A value may be written as on the command line (`10m`, `'true'`, `a,b`), as a list where Go \
                             requires a comma-separated
   string, and as a mapping for `feature-gates`. Go etcd rejects these forms, so they cause a \
@@ -189,8 +176,8 @@ const REMOVED_FLAGS: &str = "
 ## Flags of older releases
 
 These are accepted as flags, variables and file keys, with a warning. Renamed flags and feature \
-                             gates take effect. The
-member does not start if a removed flag contradicts its replacement; a variable or file key that \
+                             gates take effect,
+as variables and keys only if their name begins with `experimental-`. The member does not start if a removed flag contradicts its replacement; a variable or file key that \
                              does so is ignored.
 A flag that turns on a removed feature, such
 as `--enable-v2=true`, is an error; the same variable or key is ignored with a warning.

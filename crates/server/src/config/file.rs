@@ -2,15 +2,15 @@
 //!
 //! A first pass reads it as Go's `sigs.k8s.io/yaml` does: keys match in any case, and the last of
 //! repeated keys wins. It also accepts values of the wrong type that are valid for the flag, such
-//! as `10m` for a duration. A second pass handles the keys that Go ignores: each is applied if its
-//! meaning is clear (see `keys`), and each causes a warning.
+//! as `10m` for a duration. A second pass warns about the keys that Go ignores, and names the
+//! setting that each was probably meant for (see `keys`).
 
 use super::backup_names::{self, BackupUrls};
 use super::cli::LoadError;
 use super::has_wal;
 use super::keys::{self, KeyMatch};
-use super::removed::{Removed, Sources, Successor, not_applied};
-use super::table::{Config, FLAGS, Flag, Section, Slot};
+use super::removed::{Removed, Sources, Successor};
+use super::table::{Config, FLAGS, Flag, Slot};
 use super::yaml::{self, Rules};
 use crate::logging::{Level, LogRecord};
 use serde_json::{Map, Value};
@@ -58,10 +58,7 @@ pub fn read_with_sources(
                 unknown: Vec::new(),
             };
             reader.known_keys(&settings, "")?;
-
-            let peer_section_is_empty =
-                settings.get("peer-transport-security").is_some_and(Value::is_null);
-            reader.unknown_keys(peer_section_is_empty)?;
+            reader.unknown_keys()?;
             Ok(reader.sources)
         }
         other => Err(decode_error(&format!(
@@ -140,18 +137,8 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Warns about each configuration file key that Go etcd would ignore, and applies it if it is
-    /// clearly a misspelled, misplaced or renamed setting.
-    fn unknown_keys(&mut self, peer_section_is_empty: bool) -> Result<(), LoadError> {
-        // If a WAL exists, do not apply a misspelled `name`, `data-dir` or `wal-dir` key. Go etcd
-        // ignored that key, so applying it now could point the member away from its data.
-        let has_data = has_wal(self.config);
-        let moves_data =
-            |flag: &Flag| has_data && matches!(flag.name, "name" | "data-dir" | "wal-dir");
-        let is_risky = |flag: &Flag| {
-            flag.section == Section::Unsafe || flag.name == "v2-deprecation" || moves_data(flag)
-        };
-
+    /// Warns about each configuration file key that Go etcd would ignore.
+    fn unknown_keys(&mut self) -> Result<(), LoadError> {
         for (path, value) in std::mem::take(&mut self.unknown) {
             let record = match keys::match_key(&path) {
                 KeyMatch::Removed(removed) => self.removed_key(&path, removed, value),
@@ -163,29 +150,15 @@ impl<'a> Reader<'a> {
                     }
                     ignored_key_warning(&path, Some(flag))
                 }
-                // A likely typo never overrides a setting that is already given.
-                KeyMatch::Typo(flag) if self.sources.contains(flag.id()) => {
-                    ignored_key_warning(&path, Some(flag))
-                }
-                KeyMatch::Setting(flag) | KeyMatch::Typo(flag)
-                    if is_risky(flag) || self.is_placeholder(flag, value) =>
-                {
-                    ignored_key_warning(&path, Some(flag))
-                }
                 KeyMatch::Setting(flag) | KeyMatch::Typo(flag) => {
-                    // The key may be meant for the empty peer section, if its indentation was lost.
-                    let is_ambiguous = peer_section_is_empty
-                        && keys::tls_side(flag) == Some("client")
-                        && !path.contains('.');
-                    if is_ambiguous {
+                    if let Some(harm) = self.harm_of_ignoring(flag, value) {
                         return Err(LoadError::Verify(format!(
-                            "{path} is at the top level and peer-transport-security is empty; \
-                             indent the key under client-transport-security or \
-                             peer-transport-security"
+                            "unknown configuration file key {path}: {harm}; write it as {}, or \
+                             remove it",
+                            flag.file_key()
                         )));
                     }
-
-                    self.apply_misplaced_key(&path, flag, value)?
+                    ignored_key_warning(&path, Some(flag))
                 }
                 KeyMatch::Unknown(_) if self.urls.suggests_key(&path) => {
                     let right = "backup-recipients or backup-auth-key-file";
@@ -221,7 +194,7 @@ impl<'a> Reader<'a> {
             text = format!("{nanoseconds}ns");
         }
 
-        self.sources.apply_removed(self.config, removed, path, &text).unwrap_or_else(not_applied)
+        self.sources.apply_leftover(self.config, removed, path, &text)
     }
 
     /// Whether an unknown key's value is only a placeholder: null, or the default of a setting that
@@ -233,62 +206,44 @@ impl<'a> Reader<'a> {
         value.is_null() || (is_default && self.sources.contains(flag.id()))
     }
 
-    /// Applies the misplaced or misspelled file key `path` as the setting `flag`, and returns the
-    /// warning to log. An invalid or conflicting value is an error for TLS and auth settings, and
-    /// is ignored for others.
-    fn apply_misplaced_key(
-        &mut self,
-        path: &str,
-        flag: &'static Flag,
-        value: &Value,
-    ) -> Result<LogRecord, LoadError> {
-        let is_security = matches!(flag.section, Section::Security | Section::Auth);
-
-        if lacks_unit(flag, value) {
-            return Ok(missing_unit_warning(path, value));
+    /// Returns why the member must not start while it ignores a key that was meant for `flag`.
+    fn harm_of_ignoring(&self, flag: &Flag, value: &Value) -> Option<&'static str> {
+        let mut meant = self.config.clone();
+        let is_valid = apply_setting_leniently(flag, value, &mut meant).is_ok();
+        if !is_valid || meant == *self.config {
+            return None;
         }
 
-        // Set the value on a copy, so that it can still be rejected below.
-        let mut changed = self.config.clone();
-        if apply_setting_leniently(flag, value, &mut changed).is_err() {
-            return match is_security {
-                true => Err(LoadError::Verify(format!(
-                    "invalid value for configuration file key {path} (interpreted as {})",
-                    flag.file_key()
-                ))),
-                false => Ok(ignored_key_warning(path, Some(flag))),
-            };
+        if has_wal(&meant) && !has_wal(self.config) {
+            return Some("the member would start without the data that it names");
         }
 
-        // A trusted CA makes client certificates mandatory, which would override an explicit
-        // `client-cert-auth: false`.
-        let is_declined = match flag.name {
-            "trusted-ca-file" => {
-                self.sources.contains("client-cert-auth") && !self.config.client_cert_auth
-            }
-            "peer-trusted-ca-file" => {
-                self.sources.contains("peer-client-cert-auth") && !self.config.peer_client_cert_auth
-            }
-            _ => false,
+        let config = &*self.config;
+        let (urls, requires_certificates) = match keys::tls_side(flag)? {
+            "client" => (
+                &config.listen_client_urls,
+                config.client_cert_auth || !config.trusted_ca_file.is_empty(),
+            ),
+            _ => (
+                &config.listen_peer_urls,
+                config.peer_client_cert_auth || !config.peer_trusted_ca_file.is_empty(),
+            ),
         };
-        if is_declined {
-            return Ok(ignored_key_warning(path, Some(flag)));
-        }
 
-        if let Err(conflict) = self.sources.merge(self.config, changed, flag.id(), path) {
-            return if is_security {
-                Err(LoadError::Verify(conflict))
-            } else {
-                Ok(not_applied(conflict))
-            };
-        }
+        // A CA that `client-cert-auth: false` accompanies was not meant to restrict access.
+        let is_declined = |name| self.sources.contains(name);
+        let restricts_access = match flag.name {
+            "client-cert-auth" | "peer-client-cert-auth" => !requires_certificates,
+            "trusted-ca-file" => !requires_certificates && !is_declined("client-cert-auth"),
+            "peer-trusted-ca-file" => {
+                !requires_certificates && !is_declined("peer-client-cert-auth")
+            }
+            name => name.contains("-allowed-") || name.ends_with("-crl-file"),
+        };
 
-        let record = LogRecord::new(
-            Level::Warn,
-            "applying a configuration file key that Go etcd would ignore",
-        );
-        let record = record.with_str("key", path).with_str("applied-as", flag.file_key());
-        Ok(record.with_str("hint", "correct the key, or remove it to keep Go etcd's behavior"))
+        let uses_tls = urls.iter().any(|url| url.is_tls());
+        (restricts_access && uses_tls && !self.sources.contains(flag.id()))
+            .then_some("the member would accept the connections that it forbids")
     }
 }
 

@@ -51,6 +51,8 @@ const fn unsupported(name: &'static str, advice: &'static str) -> Removed {
     Removed { name, successor: Successor::Unsupported(advice) }
 }
 
+const IGNORED: &str = "setting was removed from etcd and is ignored";
+
 const V2_API: &str =
     "the v2 API was removed in etcd 3.6; use the v3 API, over gRPC or as JSON under /v3/";
 const V2_PROXY: &str =
@@ -176,7 +178,7 @@ impl Removed {
 
 /// Returns the warning for a variable or file key that cannot be applied. Go etcd 3.7 ignores it
 /// and starts, so we do too.
-pub fn not_applied(error: String) -> LogRecord {
+fn not_applied(error: String) -> LogRecord {
     LogRecord::new(
         Level::Warn,
         "ignoring an environment variable or configuration file key that cannot be applied",
@@ -207,7 +209,7 @@ impl Sources {
     ///
     /// # Errors
     /// Fails if the setting already has a different value that was given under another name.
-    pub fn merge(
+    fn merge(
         &mut self,
         config: &mut Config,
         changed: Config,
@@ -226,6 +228,21 @@ impl Sources {
         self.0.entry(id).or_insert_with(|| spelling.to_owned());
         *config = changed;
         Ok(())
+    }
+
+    /// Like [`Sources::apply_removed`], for a variable or file key. It applies only the
+    /// `experimental-` settings, because etcd 3.5 already ignored the others.
+    pub fn apply_leftover(
+        &mut self,
+        config: &mut Config,
+        removed: &Removed,
+        spelling: &str,
+        value: &str,
+    ) -> LogRecord {
+        if !removed.name.starts_with("experimental-") {
+            return removal_warning(IGNORED, removed, spelling);
+        }
+        self.apply_removed(config, removed, spelling, value).unwrap_or_else(not_applied)
     }
 
     /// Applies a removed flag to `config` and returns the warning to log. `spelling` is the flag,
@@ -257,11 +274,14 @@ impl Sources {
                 self.merge(config, changed, removed.name, spelling)?;
             }
             Successor::Debug if !self.contains("log-level") => *config = changed,
-            _ => message = "setting was removed from etcd and is ignored",
+            _ => message = IGNORED,
         }
 
-        Ok(LogRecord::new(Level::Warn, message)
-            .with_str("setting", spelling)
-            .with_str("hint", &removed.advice()))
+        Ok(removal_warning(message, removed, spelling))
     }
+}
+
+fn removal_warning(message: &'static str, removed: &Removed, spelling: &str) -> LogRecord {
+    let record = LogRecord::new(Level::Warn, message).with_str("setting", spelling);
+    record.with_str("hint", &removed.advice())
 }

@@ -807,13 +807,15 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
         let name = removed.name;
         let expected = loaded(&current, &[]).config;
 
-        for old in [
-            loaded(&format!("--{name}={value}"), &[]),
-            loaded(&format!("--{name}={value} {current}"), &[]),
-            loaded("", &[(&flag_to_env(name), value)]),
-            from_yaml("removed", &format!("{name}: {in_file}")),
+        let leftover = loaded(if name.starts_with("experimental-") { &current } else { "" }, &[]);
+
+        for (old, expected) in [
+            (loaded(&format!("--{name}={value}"), &[]), &expected),
+            (loaded(&format!("--{name}={value} {current}"), &[]), &expected),
+            (loaded("", &[(&flag_to_env(name), value)]), &leftover.config),
+            (from_yaml("removed", &format!("{name}: {in_file}")), &leftover.config),
         ] {
-            assert_eq!((&old.failure, &old.config), (&None, &expected), "{name}");
+            assert_eq!((&old.failure, &old.config), (&None, expected), "{name}");
             assert_eq!(warnings(&old).len(), 1, "{name}: {:?}", old.logs);
         }
     }
@@ -854,13 +856,6 @@ fn old_and_new_spellings_must_agree() {
             &[],
         ),
         "--experimental-initial-corrupt-check and the feature gate InitialCorruptCheck",
-    );
-    conflict(
-        from_yaml(
-            "conflict",
-            "client-cert-auth: true\nclient-transport-security: {client-cert-auth: false}",
-        ),
-        "client-cert-auth and client-transport-security.client-cert-auth",
     );
 
     let stage = load_and_validate(
@@ -922,15 +917,12 @@ fn removed_features_name_their_replacement() {
 }
 
 #[test]
-fn every_flag_name_of_go_etcd_is_accepted_as_a_top_level_key() {
-    let is_never_guessed = |flag: &table::Flag| {
-        flag.section == table::Section::Unsafe || flag.name == "v2-deprecation"
-    };
+fn flag_name_is_a_file_key_only_where_it_is_in_go_etcd() {
     for flag in table::FLAGS.iter().filter(|flag| !flag.name.is_empty() && !flag.is_extension()) {
         let (value, in_file) = non_default_value(flag);
         for key in [flag.name.to_owned(), flag_to_env(flag.name)] {
             let mut expected = Config::default();
-            if key.eq_ignore_ascii_case(flag.key) || !is_never_guessed(flag) {
+            if key.eq_ignore_ascii_case(flag.key) {
                 flag.set(&mut expected, value).unwrap();
             }
 
@@ -942,52 +934,28 @@ fn every_flag_name_of_go_etcd_is_accepted_as_a_top_level_key() {
 }
 
 #[test]
-fn misplaced_and_misspelled_keys_are_applied_with_a_warning() {
+fn misplaced_and_misspelled_keys_are_ignored_and_the_right_key_is_named() {
     let client = "client-transport-security";
     let peer = "peer-transport-security";
 
-    for (text, flag, applied_as) in [
-        ("client-cert-auth: true", "--client-cert-auth", format!("{client}.client-cert-auth")),
-        ("client-cert-auht: true", "--client-cert-auth", format!("{client}.client-cert-auth")),
-        ("clientTransportSecurity: {certFile: a}", "--cert-file=a", format!("{client}.cert-file")),
-        ("client-transport-securty: {key-file: a}", "--key-file=a", format!("{client}.key-file")),
-        (
-            "client-transport-security: {ca-file: a}",
-            "--trusted-ca-file=a",
-            format!("{client}.trusted-ca-file"),
-        ),
-        (
-            "peer-transport-security: {peer-key-file: a}",
-            "--peer-key-file=a",
-            format!("{peer}.key-file"),
-        ),
-        (
-            "peer-transport-security: {cert-allowed-cn: a}",
-            "--peer-cert-allowed-cn=a",
-            format!("{peer}.allowed-cn"),
-        ),
-        (
-            "peer-transport-security: {client-crl-file: a}",
-            "--peer-crl-file=a",
-            "peer-crl-file".into(),
-        ),
-        (
-            "peer-transport-security: {tls-min-version: TLS1.3}",
-            "--tls-min-version=TLS1.3",
-            "tls-min-version".into(),
-        ),
-        ("ClientTLSInfo: {CRLFile: a}", "--client-crl-file=a", "client-crl-file".into()),
-        (
-            "discovery-config: {cacert: a}",
-            "--discovery-cacert=a",
-            "discovery-config.client.secure.cacert".into(),
-        ),
-        ("quota-backend-byte: 7", "--quota-backend-bytes=7", "quota-backend-bytes".into()),
+    for (text, right_key) in [
+        ("client-cert-auth: true", format!("{client}.client-cert-auth")),
+        ("client-cert-auht: true", format!("{client}.client-cert-auth")),
+        ("clientTransportSecurity: {certFile: a}", format!("{client}.cert-file")),
+        ("client-transport-securty: {key-file: a}", format!("{client}.key-file")),
+        ("client-transport-security: {ca-file: a}", format!("{client}.trusted-ca-file")),
+        ("peer-transport-security: {peer-key-file: a}", format!("{peer}.key-file")),
+        ("peer-transport-security: {cert-allowed-cn: a}", format!("{peer}.allowed-cn")),
+        ("peer-transport-security: {client-crl-file: a}", "peer-crl-file".into()),
+        ("peer-transport-security: {tls-min-version: TLS1.3}", "tls-min-version".into()),
+        ("ClientTLSInfo: {CRLFile: a}", "client-crl-file".into()),
+        ("discovery-config: {cacert: a}", "discovery-config.client.secure.cacert".into()),
+        ("quota-backend-byte: 7", "quota-backend-bytes".into()),
     ] {
         let file = from_yaml("misplaced", text);
-        assert_eq!((&file.failure, &file.config), (&None, &loaded(flag, &[]).config), "{text}");
+        assert_eq!((&file.failure, &file.config), (&None, &Config::default()), "{text}");
         assert!(
-            matches!(&warnings(&file)[..], [one] if one.starts_with(&format!("applied-as={applied_as} "))),
+            matches!(&warnings(&file)[..], [one] if one.starts_with(&format!("did-you-mean={right_key} "))),
             "{text}"
         );
     }
@@ -1017,12 +985,21 @@ fn unclear_keys_are_ignored_with_a_warning() {
 }
 
 #[test]
-fn security_settings_that_cannot_be_applied_prevent_the_start() {
-    for text in ["client-cert-auth: maybe", "peer-transport-security:\nclient-cert-auth: true"] {
-        assert!(
-            matches!(from_yaml("security", text).failure, Some(LoadError::Verify(_))),
-            "{text}"
-        );
+fn ignored_key_prevents_the_start_only_if_it_would_restrict_access() {
+    let client = "listen-client-urls: https://127.0.0.1:1\nclient-transport-security";
+    let peer = "listen-peer-urls: https://127.0.0.1:2\npeer-transport-security";
+
+    for (text, is_refused) in [
+        (format!("{client}: {{auto-tls: true}}\nclient-cert-auth: true"), true),
+        (format!("{client}: {{auto-tls: true, ca-file: a}}"), true),
+        (format!("{peer}: {{trusted-ca-file: a, cert-allowed-cn: a}}"), true),
+        (format!("{peer}: {{trusted-ca-file: a, client-crl-file: a}}"), true),
+        (format!("{client}: {{trusted-ca-file: a}}\nclient-cert-auth: true"), false),
+        (format!("{client}: {{client-cert-auth: false, ca-file: a}}"), false),
+        (format!("{client}: {{auto-tls: true}}\nclient-cert-auth: false\ncert-file: a"), false),
+    ] {
+        let result = file::read(&text, &mut Config::default());
+        assert_eq!(result.is_err(), is_refused, "{text}: {result:?}");
     }
 
     let with_file = loaded(
@@ -1035,12 +1012,12 @@ fn security_settings_that_cannot_be_applied_prevent_the_start() {
 #[test]
 fn a_misspelled_key_does_not_move_a_member_away_from_its_wal() {
     let dir = std::env::temp_dir().join(format!("oxetcd-moved-{}", std::process::id()));
-    let text = format!("data-dir: {}\nwal_dir: elsewhere", dir.display());
-    assert_eq!(from_yaml("moved", &text).config.wal_dir, "elsewhere");
+    let text = format!("data_dir: {}", dir.display());
+    assert_eq!(from_yaml("moved", &text).failure, None);
 
     std::fs::create_dir_all(dir.join("member/wal")).unwrap();
     std::fs::write(dir.join("member/wal/0.wal"), "").unwrap();
-    assert_eq!(from_yaml("moved", &text).config.wal_dir, "");
+    assert!(matches!(from_yaml("moved", &text).failure, Some(LoadError::Verify(_))));
 
     std::fs::remove_dir_all(dir).unwrap();
 }

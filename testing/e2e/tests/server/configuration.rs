@@ -548,11 +548,11 @@ fn every_flag_of_older_releases_is_accepted_or_names_its_replacement() {
 }
 
 #[test]
-fn client_cert_auth_at_the_top_level_of_a_file_is_enforced() {
+fn client_cert_auth_at_the_top_level_of_a_file_prevents_the_start() {
     let dir = TempDir::new("misplaced-keys");
     let ca = TestCa::new(dir.path(), "ca");
     let pair = ca.issue(&CertSpec::both("server", "server", &["127.0.0.1"]));
-    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, false);
+    let launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, false);
     let (client, peer) = (launch.client_url(), launch.peer_url());
     let settings = format!(
         "data-dir: {}\nlisten-client-urls: {client}\nadvertise-client-urls: \
@@ -564,24 +564,11 @@ fn client_cert_auth_at_the_top_level_of_a_file_is_enforced() {
         ca.file()
     );
     fs::write(dir.join("etcd.yaml"), settings).expect("failed to write the file");
-    launch.bare = true;
-    let launch =
-        launch.with_flags(&[&format!("--config-file={}", dir.join("etcd.yaml").display())]);
-    let server = launch.try_start().expect("the server failed to start");
-    let get = |flags: &[String]| {
-        let mut command = Command::new(oxetcd_binary().with_file_name("etcdctl"));
-        command
-            .args([format!("--endpoints={client}"), format!("--cacert={}", ca.file())])
-            .args(flags);
-        run(command.args(["get", "k"])).status.success()
-    };
-    assert!(get(&[&pair.flags("cert", "key")[..], &["--command-timeout=60s".into()]].concat()));
-    assert!(!get(&["--command-timeout=1s".into()]), "a client without a certificate was served");
-    assert!(
-        server.log().contains("client-transport-security.client-cert-auth"),
-        "{}",
-        server.log()
-    );
+
+    let output = run(Command::new(oxetcd_binary()).arg("--config-file").arg(dir.join("etcd.yaml")));
+    let log = text(&output.stderr);
+    assert!(!output.status.success(), "{log}");
+    assert!(log.contains("write it as client-transport-security.client-cert-auth"), "{log}");
 }
 
 /// Returns the `starting an etcd server` log event, which lists the effective settings.
