@@ -227,13 +227,11 @@ impl Ctl {
         logger: Option<&'static str>,
         connect: impl FnOnce(Config) -> F,
     ) -> Result<Ctl, Exit> {
-        let mut old_names = DEPRECATED_ALIASES.to_vec();
-        // Command line flags override environment variables, even when given under a deprecated
-        // alias.
-        apply_aliases(call, &mut old_names, |flag| format!("--{flag}"));
+        // The variables of these names are left out. They belong to the v2 API, and are still in
+        // the profiles of machines on which Go's etcdctl ignores them.
+        apply_aliases(call);
         let connection_flags = hints::format_connection_flags(&call.parsed, "");
         apply_environment(call)?;
-        apply_aliases(call, &mut old_names, env_var_name);
 
         // Turn the flags into the client's configuration.
         let parsed = &call.parsed;
@@ -475,31 +473,21 @@ fn handle_invalid_env_var(
 const DEPRECATED_ALIASES: [(&str, &str); 3] =
     [("cert-file", "cert"), ("key-file", "key"), ("ca-file", "cacert")];
 
-/// Copies the value of each deprecated alias to its current flag, unless that is set, and removes
-/// the alias from `names`. `display_name` formats a flag name for the warning.
-fn apply_aliases(
-    call: &mut Call,
-    names: &mut Vec<(&str, &str)>,
-    display_name: impl Fn(&str) -> String,
-) {
-    names.retain(|(old, new)| {
+/// Copies the value of each deprecated flag to its replacement, unless that is set, with a warning.
+fn apply_aliases(call: &mut Call) {
+    for (old, new) in DEPRECATED_ALIASES {
         let text = call.parsed.text(old).to_owned();
         if text.is_empty() {
-            return true;
+            continue;
         }
 
-        eprint_line(format!(
-            "Warning: {} is a deprecated alias of {}",
-            display_name(old),
-            display_name(new)
-        ));
-        if let Some(flag) = FLAGS.iter().find(|flag| flag.name == *new)
+        eprint_line(format!("Warning: --{old} is a deprecated alias of --{new}"));
+        if let Some(flag) = FLAGS.iter().find(|flag| flag.name == new)
             && !call.parsed.is_set(new)
         {
             call.parsed.set(flag, Value::Text(text));
         }
-        false
-    });
+    }
 }
 
 fn debug_dump(call: &Call) {

@@ -685,15 +685,13 @@ fn accepts_legacy_usage_that_go_rejects() {
             && old.err.contains("open nowhere"),
         "{old:?}"
     );
-    // The legacy flag `--ca-file` overrides `ETCDCTL_CACERT`, which overrides the legacy variable
-    // `ETCDCTL_CA_FILE`.
+    // The legacy flag `--ca-file` overrides `ETCDCTL_CACERT`. As in Go, its variable is ignored.
     let old =
         etcdctl("--ca-file=typed get a", &[("ETCDCTL_CACERT", "set"), ("ETCDCTL_CA_FILE", "old")]);
     assert!(old.code == Some(128) && old.err.contains("open typed: "), "{old:?}");
     assert_eq!(old.err.matches("ETCDCTL_CACERT").count(), 1, "{old:?}");
-    let old = etcdctl("get a", &[("ETCDCTL_CACERT", "set"), ("ETCDCTL_CA_FILE", "old")]);
-    assert!(old.code == Some(128) && old.err.contains("open set: "), "{old:?}");
-    assert!(old.err.contains("ETCDCTL_CA_FILE is a deprecated alias of ETCDCTL_CACERT"), "{old:?}");
+    let old = etcdctl(&format!("--endpoints={endpoint} get a"), &[("ETCDCTL_CA_FILE", "old")]);
+    assert_eq!(old.code, Some(0), "{old:?}");
     // `lock` cannot print its key in table format, so it must fail and release the lock. Go etcdctl
     // exits while holding the lock, which blocks the next client for a minute.
     let lock = etcdctl(&format!("--endpoints={endpoint} -w table lock name"), &[]);
