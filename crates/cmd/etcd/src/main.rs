@@ -204,6 +204,20 @@ impl Process {
 }
 
 impl Host for Process {
+    /// Waits for the lock like Go etcd, because a container may overlap with its predecessor.
+    fn before_opening(&self, path: &std::path::Path) {
+        // The member reports any other error when it opens the file.
+        let Ok(file) = std::fs::File::open(path) else { return };
+
+        if matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock)) {
+            tracing::warn!(
+                path = %path.display(),
+                "db file is flocked by another process, or taking too long"
+            );
+            let _ = file.lock();
+        }
+    }
+
     fn before_serving(&self) -> std::io::Result<()> {
         self.report(Startup::AwaitingCluster);
 

@@ -28,6 +28,9 @@ pub trait Host: Send + Sync + 'static {
     /// asked for port 0. The member continues with the modified `config`.
     fn on_bound(&self, _config: &mut Config, _client_ports: &[u16], _peer_ports: &[u16]) {}
 
+    /// Called before the member opens its existing database at `path`. It may block.
+    fn before_opening(&self, _path: &std::path::Path) {}
+
     /// Called inside a tokio runtime, before [`Host::on_ready`] and before any client is accepted.
     ///
     /// # Errors

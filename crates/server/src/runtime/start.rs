@@ -177,6 +177,9 @@ fn serve(
     let config = &bound_config(config, &*host, &listeners, &peer_listeners);
 
     // Open the member and check its data.
+    if had_wal {
+        host.before_opening(&layout.db);
+    }
     let audit = AuditLog::open(config, clock)?;
     let _close_audit = audit.clone().map(CloseGuard);
     let Some(started) = start_member(config, &credentials, &peer_listeners, clock, had_wal)? else {
