@@ -7,8 +7,7 @@
 //! sample, so that a new leader has a history.
 //!
 //! In revision mode, the store is compacted every 5 minutes to `current - retention`, if that is
-//! positive and has changed. The first check after a start comes once the member has led for 10
-//! seconds, so that a member that restarts often compacts too.
+//! positive and has changed.
 
 use api::Revision;
 use std::collections::VecDeque;
@@ -16,8 +15,6 @@ use std::collections::VecDeque;
 const HOUR_MS: u64 = 3_600_000;
 /// Interval between automatic compactions in revision mode (etcd `revInterval`).
 const REVISION_INTERVAL_MS: u64 = 5 * 60_000;
-/// How long a member leads before its first check in revision mode. It lets watchers reconnect.
-const REVISION_FIRST_CHECK_MS: u64 = 10_000;
 
 /// The retention policy set by `--auto-compaction-mode` and `--auto-compaction-retention`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +34,7 @@ pub struct AutoCompactor {
     /// measures its wait from here.
     last_ms: u64,
     /// Whether a compaction has been attempted. The first attempt waits for the whole retention
-    /// period, or in revision mode for `REVISION_FIRST_CHECK_MS`.
+    /// period.
     has_attempted: bool,
     samples: VecDeque<Revision>,
     compacted_revision: Revision,
@@ -47,7 +44,7 @@ impl AutoCompactor {
     pub fn new(policy: Policy, now_ms: u64) -> AutoCompactor {
         let next_ms = match policy {
             Policy::Periodic { .. } => now_ms,
-            Policy::Revision { .. } => now_ms + REVISION_FIRST_CHECK_MS,
+            Policy::Revision { .. } => now_ms + REVISION_INTERVAL_MS,
         };
 
         AutoCompactor {
@@ -63,9 +60,6 @@ impl AutoCompactor {
     /// Returns the revision to compact to, if a compaction is due. Call periodically, and report
     /// success with [`Self::compacted`].
     pub fn poll(&mut self, now_ms: u64, revision: Revision, leader: bool) -> Option<Revision> {
-        if matches!(self.policy, Policy::Revision { .. }) && !leader && !self.has_attempted {
-            self.next_ms = now_ms + REVISION_FIRST_CHECK_MS;
-        }
         if now_ms < self.next_ms {
             return None;
         }
@@ -75,7 +69,6 @@ impl AutoCompactor {
                 self.poll_periodic(now_ms, period_ms, revision, leader)
             }
             Policy::Revision { retention } => {
-                self.has_attempted = true;
                 self.next_ms = now_ms + REVISION_INTERVAL_MS;
 
                 let target = revision - retention;
@@ -178,23 +171,13 @@ mod tests {
     #[test]
     fn revision_mode_keeps_retention_and_skips_compacted_revisions() {
         let mut c = AutoCompactor::new(Policy::Revision { retention: 10 }, 0);
-        assert_eq!(c.poll(1, Revision(100), true), None);
+        assert_eq!(c.poll(REVISION_INTERVAL_MS - 1, Revision(100), true), None);
         assert_eq!(c.poll(REVISION_INTERVAL_MS, Revision(100), true), Some(Revision(90)));
         c.compacted(Revision(90), REVISION_INTERVAL_MS);
 
         assert_eq!(c.poll(2 * REVISION_INTERVAL_MS, Revision(100), true), None);
         assert_eq!(c.poll(3 * REVISION_INTERVAL_MS, Revision(105), true), Some(Revision(95)));
         assert_eq!(c.poll(4 * REVISION_INTERVAL_MS, Revision(5), true), None);
-    }
-
-    #[test]
-    fn revision_mode_first_checks_soon_after_the_member_leads() {
-        let mut c = AutoCompactor::new(Policy::Revision { retention: 10 }, 0);
-
-        let seconds: Vec<u64> = (0..400)
-            .filter(|&second| c.poll(second * 1000, Revision(100), second > 25).is_some())
-            .collect();
-        assert_eq!(seconds, [35, 335]);
     }
 
     #[test]
