@@ -31,10 +31,9 @@ use store::{Applied, Kind, Prefetch, YieldHook};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-/// Maximum number of reads queued for a reader pool. Further reads fail with `too many requests`.
-const QUEUE_MAX: usize = 16_384;
-/// Maximum number of queued Hash and HashKV requests.
-const HASHES_MAX: usize = 64;
+/// Bytes of the memory limit for each read that may be queued for a reader pool. An open call
+/// reserves more than that, so in practice the limit only stops floods of canceled calls.
+const BYTES_PER_QUEUED_READ: usize = 8 << 10;
 /// Threads that read and hash database snapshots for clients.
 const SNAPSHOT_THREADS: usize = 2;
 /// Threads for the short reads that writes, watch hubs and followers need. They mostly wait, so
@@ -162,8 +161,9 @@ pub struct Readers {
 impl Readers {
     /// Creates the pools. Their threads start on demand.
     pub fn new(parallelism: Parallelism, shared: &Arc<Shared>) -> Readers {
-        let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(2 * QUEUE_MAX)));
-        let pool = |name, max_threads, limit| {
+        let limit = shared.memory.plan().limit / BYTES_PER_QUEUED_READ;
+        let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(2 * limit)));
+        let pool = |name, max_threads| {
             Arc::new(Pool {
                 tasks: Mutex::new(FairQueue::new(1)),
                 limit,
@@ -174,13 +174,13 @@ impl Readers {
         };
 
         Readers {
-            lists: pool("range-reader", parallelism.readers, QUEUE_MAX),
-            keys: pool("reader", shared.memory.plan().cpus().min(PREFETCH_THREADS), QUEUE_MAX),
-            prefetches: pool("prefetch", PREFETCH_THREADS, QUEUE_MAX),
+            lists: pool("range-reader", parallelism.readers),
+            keys: pool("reader", shared.memory.plan().cpus().min(PREFETCH_THREADS)),
+            prefetches: pool("prefetch", PREFETCH_THREADS),
             prefetch_bytes: Arc::new(Semaphore::new(PREFETCH_QUEUE_BYTES)),
-            history: pool("watch-sync", parallelism.watch_hubs, QUEUE_MAX),
-            hashes: pool("hasher", 1, HASHES_MAX),
-            snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX),
+            history: pool("watch-sync", parallelism.watch_hubs),
+            hashes: pool("hasher", 1),
+            snapshots: pool("snapshot", SNAPSHOT_THREADS),
             coalescer,
         }
     }
