@@ -71,7 +71,8 @@ class Cluster:
         self._backup = sandbox.directory / "backup"
         self._credentials: list[str] = []
 
-        self._flags = [initial_cluster(self.members)]
+        # At the default cost, a login on a busy machine can outlast Patroni's timeout.
+        self._flags = [initial_cluster(self.members), "--bcrypt-cost=4"]
         if has_backup and not self._is_go:
             self._flags += [f"--backup-url={self._backup.as_uri()}", "--backup-interval=1s"]
 

@@ -168,18 +168,21 @@ class Database:
     def check_replication(self) -> None:
         """Checks that both nodes get all acknowledged rows, and that the primary has the lock."""
         self._wait_for_result("SELECT count(*) FROM orders", str(self._row_count))
-
-        owner = self._cluster.etcdctl("get", "--print-value-only", PREFIX + "leader")
-        expect("owner of the leader lock", owner, self.primary().name)
+        wait_until(
+            "the primary to hold the leader lock",
+            lambda: expect("owner", self._get("leader"), self.primary().name),
+        )
 
     def check_watches(self) -> None:
         """Changes a setting in etcd. The nodes apply it only if their watches deliver events."""
-        key = PREFIX + "config"
-        configuration = json.loads(self._cluster.etcdctl("get", "--print-value-only", key))
+        configuration = json.loads(self._get("config"))
         configuration["postgresql"]["parameters"] = {"work_mem": "7MB"}
-        self._cluster.etcdctl("put", key, json.dumps(configuration))
+        self._cluster.etcdctl("put", PREFIX + "config", json.dumps(configuration))
 
         self._wait_for_result("SHOW work_mem", "7MB")
+
+    def _get(self, key: str) -> str:
+        return self._cluster.etcdctl("get", "--print-value-only", PREFIX + key)
 
     def _wait_for_result(self, statement: str, expected: str) -> None:
         for node in self.nodes:

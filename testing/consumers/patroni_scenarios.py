@@ -91,7 +91,11 @@ def recovery(sandbox: Sandbox) -> None:
 
 
 def restore(sandbox: Sandbox) -> None:
-    """PostgreSQL accepts writes again after all of etcd is restored from a backup."""
+    """PostgreSQL accepts writes again after all of etcd is restored from a backup.
+
+    Go etcd 3.7.5 fails this scenario. It holds each request with the old token until its Raft index
+    has reached the token's, so Patroni times out instead of logging in again.
+    """
     cluster, database = deploy(sandbox, has_backup=True)
 
     cluster.back_up()
