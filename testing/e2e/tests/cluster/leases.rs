@@ -246,3 +246,28 @@ async fn leases_work_with_go_3_5_members() {
     oxetcd_e2e::long_test!();
     check_leases_with_go("3.5").await;
 }
+
+#[tokio::test]
+async fn lock_is_released_through_a_follower_that_has_not_applied_it_yet() {
+    use api::pb::v3lockpb as lock;
+
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::for_cluster("lagging-unlock");
+    let flags = ["--heartbeat-interval=2000", "--election-timeout=10000"];
+    let binaries = vec![oxetcd_binary(); 3];
+    let (cluster, proxies) =
+        TestCluster::bootstrap_behind_proxies(&binaries, dir.path(), &flags, |_| Duration::ZERO);
+    cluster.ensure_leader(0).await;
+    let leader = Wire::connect(&cluster.url(0)).await;
+    let follower = Wire::connect(&cluster.url(1)).await;
+    let lease = grant(&leader, 600, "k").await;
+    proxies[0].set_delay(|_| Duration::from_millis(600));
+
+    let request = lock::LockRequest { name: "job".into(), lease };
+    let locked: lock::LockResponse = leader.unary("/v3lockpb.Lock/Lock", &request).await.unwrap();
+    let unlock = lock::UnlockRequest { key: locked.key };
+    let _: lock::UnlockResponse = follower.unary("/v3lockpb.Lock/Unlock", &unlock).await.unwrap();
+
+    let keys: pb::RangeResponse = leader.unary(request::RANGE, &request::all_keys()).await.unwrap();
+    assert!(keys.kvs.iter().all(|kv| !kv.key.starts_with(b"job/")), "{keys:?}");
+}

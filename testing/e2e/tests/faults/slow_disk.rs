@@ -96,25 +96,3 @@ async fn a_leader_with_a_slow_disk_is_replaced() {
     let Some((leader, _)) = with_slow_disk(0).await else { return };
     assert_ne!(leader, 0);
 }
-
-#[tokio::test]
-async fn lock_is_released_through_a_follower_that_has_not_applied_it_yet() {
-    use api::pb::v3lockpb as lock;
-
-    oxetcd_e2e::long_test!();
-    let dir = TempDir::for_cluster("lagging-unlock");
-    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
-    cluster.ensure_leader(0).await;
-    let Some(_slow) = Injection::slow_syncs(cluster.server(1)) else { return };
-
-    let request = lock::LockRequest { name: "job".into(), lease: 0 };
-    let locked: lock::LockResponse =
-        cluster.wire(0).unary("/v3lockpb.Lock/Lock", &request).await.unwrap();
-    let unlock = lock::UnlockRequest { key: locked.key };
-    let follower = Wire::connect(&cluster.url(1)).await;
-    let _: lock::UnlockResponse = follower.unary("/v3lockpb.Lock/Unlock", &unlock).await.unwrap();
-
-    let keys: pb::RangeResponse =
-        cluster.wire(0).unary(request::RANGE, &request::all_keys()).await.unwrap();
-    assert!(keys.kvs.iter().all(|kv| !kv.key.starts_with(b"job/")), "{keys:?}");
-}
