@@ -49,8 +49,9 @@ impl Raft {
     pub fn handle_disconnected(&mut self, peer: MemberId) {
         // Losing a quorum at once points to the network, such as a relay that restarts. The leader
         // is then as likely to come back as the voters that an election needs.
-        self.just_disconnected.push(peer);
-        let is_left = |id: MemberId| Some(!self.just_disconnected.contains(&id));
+        self.just_disconnected[0].push(peer);
+        let lost = self.just_disconnected.concat();
+        let is_left = |id: MemberId| Some(!lost.contains(&id));
         if self.tracker.config.voters.vote_result(is_left) != VoteResult::Won {
             return self.abandon_failover();
         }

@@ -45,8 +45,9 @@ pub(crate) struct Raft {
     pub election_timeout: usize,
     rng_state: u64,
     pub failover: Option<Failover>,
-    /// The peers that have been reported as disconnected since the last tick.
-    pub just_disconnected: Vec<MemberId>,
+    /// The peers that have been reported as disconnected since the last tick, and during the one
+    /// before. A tick may fall between two reports that have one cause.
+    pub just_disconnected: [Vec<MemberId>; 2],
 
     /// Target of the leadership transfer in progress, or 0 if there is none.
     pub transferee: MemberId,
@@ -106,7 +107,7 @@ impl Raft {
             election_timeout: 0,
             rng_state: config.seed,
             failover: None,
-            just_disconnected: Vec::new(),
+            just_disconnected: Default::default(),
             transferee: MemberId::NONE,
             pending_conf_index: LogIndex(0),
             uncommitted_bytes: 0,
@@ -252,7 +253,8 @@ impl Raft {
 
     /// Advances the election and heartbeat timers by one tick.
     pub fn tick(&mut self) {
-        self.just_disconnected.clear();
+        self.just_disconnected.swap(0, 1);
+        self.just_disconnected[0].clear();
 
         match self.role {
             Role::Leader => self.tick_leader(),

@@ -93,7 +93,7 @@ fn status_names_a_disconnected_leader_until_it_is_replaced() {
 
 #[test]
 fn relay_that_refuses_all_peers_for_a_moment_causes_no_election() {
-    for is_leader_first in [true, false] {
+    for (is_leader_first, gap_ms) in [(true, 0), (false, 0), (true, TICK_MS), (false, TICK_MS)] {
         let mut cluster = Cluster::new(&[1, 2, 3]);
         let leader = cluster.leader();
         let one = leader % 3 + 1;
@@ -102,10 +102,12 @@ fn relay_that_refuses_all_peers_for_a_moment_causes_no_election() {
         let term = cluster.node(one).member.applied().header().raft_term;
 
         cluster.isolated.extend([leader, one, two]);
-        for (follower, other) in [(one, two), (two, one)] {
-            for peer in if is_leader_first { [leader, other] } else { [other, leader] } {
+        for loses_leader in [is_leader_first, !is_leader_first] {
+            for (follower, other) in [(one, two), (two, one)] {
+                let peer = if loses_leader { leader } else { other };
                 cluster.handle(follower, Input::Disconnected(MemberId(peer)));
             }
+            cluster.advance(gap_ms);
         }
 
         // The followers reach each other before they reach the leader.
