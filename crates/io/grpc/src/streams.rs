@@ -22,11 +22,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, sleep};
 use tokio_stream::Stream;
+use tonic::Status;
 
 /// How long a watch stream stays open, without events, after its user has lost a permission. Tools
 /// edit a role by revoking and granting again, and the client must resume only after that.
 const DENIAL_DELAY: Duration = Duration::from_secs(1);
-use tonic::Status;
 
 /// Number of items in a watch stream's outbox from which its delivery is behind.
 const BACKLOG_ITEMS: usize = 64;

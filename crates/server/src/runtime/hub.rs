@@ -726,13 +726,6 @@ impl Runner {
             fence(Ordering::SeqCst);
         }
 
-        for (stream, reason) in effects.revoked.drain(..) {
-            if let Some(outbox) = self.outboxes.get_mut(&stream.0) {
-                outbox.send(WatchOutput::Revoked(reason), 1, &mut self.batcher);
-                self.waiting.insert(stream.0);
-            }
-        }
-
         // A stream counts until its network thread closes it, because only that frees its events.
         for stream in effects.evicted.drain(..) {
             if let Some(outbox) = self.outboxes.get(&stream.0) {
@@ -745,6 +738,14 @@ impl Runner {
                 Effect::Send { stream, response } => self.send(stream, response),
                 Effect::SendBurst { stream, burst } => self.send_burst(stream, burst),
                 Effect::ReadHistory { job } => self.read_history(job),
+            }
+        }
+
+        // This comes last, because a stream sends nothing after it.
+        for (stream, reason) in effects.revoked.drain(..) {
+            if let Some(outbox) = self.outboxes.get_mut(&stream.0) {
+                outbox.send(WatchOutput::Revoked(reason), 1, &mut self.batcher);
+                self.waiting.insert(stream.0);
             }
         }
     }

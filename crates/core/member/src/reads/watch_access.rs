@@ -2,6 +2,7 @@
 //! created.
 
 use crate::Principal;
+use api::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use std::collections::BTreeMap;
 use store::auth::{AccessType, Auth};
 use store::watch::{Effect, Hub, Input, StreamId};
@@ -62,6 +63,11 @@ impl WatchAccess {
 
         for &(stream, _) in &ended {
             self.closed(stream);
+
+            // Idle watchers would otherwise resume from a revision that may be compacted.
+            let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+            let request = pb::WatchRequest { request_union: Some(progress) };
+            hub.handle(Input::Request { stream, request, permitted: Ok(()) }, out);
             hub.handle(Input::Close { stream }, out);
         }
         ended

@@ -95,7 +95,7 @@ async fn watch(client: &Wire, token: &str) -> Stream {
     stream
 }
 
-/// Returns a short description of the watch's next response or error.
+/// Returns a short description of the watch's next response or error, other than its progress.
 async fn next(stream: &mut Stream) -> String {
     match stream
         .next::<pb::WatchResponse>()
@@ -103,6 +103,7 @@ async fn next(stream: &mut Stream) -> String {
         .map(|response| response.expect("the stream ended unexpectedly"))
     {
         Ok(response) if response.canceled => response.cancel_reason,
+        Ok(response) if response.events.is_empty() => Box::pin(next(stream)).await,
         Ok(response) => format!("{} event", response.events.len()),
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
     }
@@ -140,6 +141,23 @@ async fn watches_end_when_access_is_revoked() {
         assert_eq!(next(&mut reader).await, format!("Unavailable: {INVALID_TOKEN}"));
         assert_eq!(next(&mut writer).await, format!("Unavailable: {DENIED}"));
     }
+}
+
+#[tokio::test]
+async fn denied_stream_reports_its_progress_and_gives_the_permission_time_to_return() {
+    let dir = TempDir::new("regranted-watch");
+    let (_server, client) = start(&dir, &[]).await;
+    enable(&client).await;
+    let mut stream = watch(&client, &login(&client, "reader").await).await;
+    as_root(&client, request::PUT, request::put("other", "1")).await;
+
+    let started = std::time::Instant::now();
+    revoke_role(&client, "reader", "reader").await;
+    let progress: pb::WatchResponse = stream.next().await.unwrap().unwrap();
+    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, 2));
+
+    assert_eq!(next(&mut stream).await, format!("Unavailable: {DENIED}"));
+    assert!(started.elapsed().as_secs() >= 1);
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use api::{ClusterId, Error, MemberId, Revision, Term};
 use member::access::{Client, User};
 use member::{Principal, Request, WatchAccess};
 use std::sync::Arc;
-use store::watch::{Config, Hub, Input, StreamId};
+use store::watch::{Config, Effect, Hub, Input, StreamId};
 
 /// A dummy password hash for new users: "x" in base64.
 const HASH: &str = "eA==";
@@ -260,6 +260,9 @@ fn watch_through(
     let mut ended = access.review(auth, &mut hub, &mut out);
     if let Some((_, reason)) = ended.pop() {
         assert_eq!(hub.counts().watchers, 0);
+        let is_progress =
+            matches!(&out[..], [Effect::Send { response, .. }] if response.watch_id == -1);
+        assert!(is_progress, "{out:?}");
         return Err(reason);
     }
 
