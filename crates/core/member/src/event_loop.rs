@@ -231,7 +231,9 @@ impl<T: Responder> Member<T> {
         self.advance_clock(now_ms);
         self.advance_phase();
 
-        for call in self.backpressure.take_overdue(self.now_ms, request_timeout_ms(&self.config)) {
+        let timeout_ms = request_timeout_ms(&self.config);
+        let is_canceled = |call: &Call<T>| call.responder.is_canceled();
+        for call in self.backpressure.sweep(self.now_ms, timeout_ms, is_canceled) {
             self.start_delayed_call(call);
         }
         while let Some(call) = self.backpressure.pop_ready(self.now_ms) {
@@ -302,7 +304,7 @@ impl<T: Responder> Member<T> {
         let received = awaiting_apply + self.space.wal_inflight_bytes() as usize;
         let proposed = self.proposals.submitted_bytes() + self.proposals.copied_bytes();
         self.backpressure.count_unapplied(proposed, received);
-        self.backpressure.count_unwritten(self.unwritten_bytes());
+        self.backpressure.count_unwritten(self.unwritten_bytes().max(proposed));
         self.stall_behind_copies();
 
         self.backpressure.update_apply_backlog(apply_gap);

@@ -32,6 +32,8 @@ const RECEIVED_BYTES_MIN: usize = 4 << 20;
 const STALL_MS: u64 = 1_000;
 /// Time between two searches for overdue writes, in milliseconds.
 const SEARCH_INTERVAL_MS: u64 = 250;
+/// Number of writes that may join the queue before it is searched for canceled ones.
+const SWEEP_LEN_MIN: usize = 256;
 
 /// Number of one client's delayed writes that proceed together, so that their responses share a
 /// packet.
@@ -46,12 +48,14 @@ struct Delayed<C> {
 }
 
 /// The queue of delayed writes, and the budgets that decide when they proceed. The queue needs no
-/// limit of its own, because each write keeps the memory that its client has reserved.
+/// limit of its own, because an open call has reserved its memory, and canceled ones are swept out.
 #[derive(Debug)]
 pub struct Backpressure<C> {
     waiting: FairQueue<Delayed<C>>,
     /// The queue is searched for overdue writes once a timeout has passed since this time.
     timed_from_ms: u64,
+    /// The length at which the queue is searched sooner, because canceled writes may fill it.
+    sweep_len: usize,
     /// When the queue was last empty, or a write left it within the budgets.
     moved_at_ms: u64,
     /// Number of writes that may still join the current batch.
@@ -81,6 +85,7 @@ impl<C> Backpressure<C> {
         Backpressure {
             waiting: FairQueue::new(CLIENT_QUANTUM),
             timed_from_ms: 0,
+            sweep_len: SWEEP_LEN_MIN,
             moved_at_ms: 0,
             batch_budget: u64::MAX,
             sync_ms: 0,
@@ -189,6 +194,7 @@ impl<C> Backpressure<C> {
             if self.waiting.is_empty() {
                 self.timed_from_ms = now_ms;
                 self.moved_at_ms = now_ms;
+                self.sweep_len = SWEEP_LEN_MIN;
             }
             self.waiting.push(flow, Delayed { arrived_ms: now_ms, flow, bytes, call });
             return None;
@@ -219,26 +225,35 @@ impl<C> Backpressure<C> {
         (self.byte_budget > 0 || is_stuck(1)) && (self.entry_budget > 0 || is_stuck(2))
     }
 
-    /// Removes and returns the writes that have waited for `timeout_ms`. The member rejects those
-    /// that exceed its hard limits.
-    pub fn take_overdue(&mut self, now_ms: u64, timeout_ms: u64) -> Vec<C> {
-        let mut overdue = Vec::new();
-        if self.waiting.is_empty() || now_ms < self.timed_from_ms + timeout_ms {
-            return overdue;
+    /// Removes and returns the writes that are canceled or have waited for `timeout_ms`, if a
+    /// search is due. The member rejects those that exceed its hard limits.
+    pub fn sweep(
+        &mut self,
+        now_ms: u64,
+        timeout_ms: u64,
+        is_canceled: impl Fn(&C) -> bool,
+    ) -> Vec<C> {
+        let mut removed = Vec::new();
+        if !self.waiting.is_empty() && now_ms >= self.timed_from_ms + timeout_ms {
+            self.timed_from_ms = (now_ms + SEARCH_INTERVAL_MS).saturating_sub(timeout_ms);
+        } else if self.waiting.len() < self.sweep_len {
+            return removed;
         }
-
-        self.timed_from_ms = (now_ms + SEARCH_INTERVAL_MS).saturating_sub(timeout_ms);
 
         let mut waiting = std::mem::replace(&mut self.waiting, FairQueue::new(CLIENT_QUANTUM));
         while let Some(write) = waiting.pop() {
-            if now_ms >= write.arrived_ms + timeout_ms {
+            if is_canceled(&write.call) {
+                removed.push(write.call);
+            } else if now_ms >= write.arrived_ms + timeout_ms {
                 self.charge(write.bytes);
-                overdue.push(write.call);
+                removed.push(write.call);
             } else {
                 self.waiting.push(write.flow, write);
             }
         }
-        overdue
+
+        self.sweep_len = 2 * self.waiting.len() + SWEEP_LEN_MIN;
+        removed
     }
 
     /// Removes and returns the next delayed write if it may proceed.
@@ -469,8 +484,20 @@ mod tests {
             assert_eq!(queue.admit(now_ms, flow, 4 * FULL, now_ms), None);
         }
 
-        assert!(queue.take_overdue(TIMEOUT_MS - 1, TIMEOUT_MS).is_empty());
-        assert_eq!(queue.take_overdue(TIMEOUT_MS, TIMEOUT_MS), [0, 0]);
-        assert_eq!(queue.take_overdue(TIMEOUT_MS + 3000, TIMEOUT_MS), [3000, 3000]);
+        assert!(queue.sweep(TIMEOUT_MS - 1, TIMEOUT_MS, |_| false).is_empty());
+        assert_eq!(queue.sweep(TIMEOUT_MS, TIMEOUT_MS, |_| false), [0, 0]);
+        assert_eq!(queue.sweep(TIMEOUT_MS + 3000, TIMEOUT_MS, |_| false), [3000, 3000]);
+    }
+
+    #[test]
+    fn canceled_writes_do_not_accumulate() {
+        let mut queue = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+        queue.count_unwritten(MAX_UNWRITTEN_BYTES);
+
+        for write in 0..100_000 {
+            queue.admit(0, Flow::default(), 1, write);
+            queue.sweep(0, 7000, |write| *write >= 10);
+        }
+        assert!(queue.drain().count() < 20 + SWEEP_LEN_MIN);
     }
 }

@@ -552,11 +552,16 @@ fn failed_leader_can_be_removed_during_election() {
 #[test]
 fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
     let mut cluster = Cluster::new(&[]);
-    cluster.max_unwritten_bytes = 100_000;
     for id in 1..=3 {
+        cluster.max_unwritten_bytes = if id == 1 { 100_000 } else { usize::MAX };
         cluster.add(id, &[1, 2, 3]);
     }
-    let leader = cluster.leader();
+    let first_leader = cluster.leader();
+    let leader = 1;
+    let transfer = Request::MoveLeader(pb::MoveLeaderRequest { target_id: leader });
+    cluster.submit(first_leader, transfer);
+    cluster.advance(TICK_MS);
+
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     cluster.stalled.extend(&others);
 
