@@ -276,11 +276,6 @@ impl<T> Member<T> {
         // the reserved WAL space.
         let may_use_reserve = || is_proposal && message.entries.iter().all(sets_attributes);
         if !fits_in_wal && !may_use_reserve() {
-            // With a full WAL this member cannot catch up soon, so start serving from the state
-            // that it has.
-            if !self.versions.published {
-                self.out.push(Output::Serving);
-            }
             if is_proposal {
                 self.refuse_proposal(message, &api::Error::NoSpace);
             }
