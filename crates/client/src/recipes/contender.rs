@@ -242,6 +242,12 @@ impl Task {
             }
         };
 
+        // A key that existed may belong to the next process of the lease.
+        let has_existed = contender.mod_revision() != contender.create_revision;
+        if has_existed && self.slot.expiry.have_renewals_ended() {
+            return;
+        }
+
         let waited = tokio::select! {
             waited = self.wait_until_first(&contender) => waited,
             _ = &mut caller_left => return self.leave(&contender).await,
@@ -380,7 +386,10 @@ impl Task {
         };
 
         while let Err(error) = self.slot.delete(&mut release).await {
-            if error.is_transient() {
+            if error == Error::SessionExpired {
+                self.released.send_replace(Some(Err(error)));
+                return;
+            } else if error.is_transient() {
                 sleep(RETRY_DELAY).await;
             } else {
                 self.released.send_replace(Some(Err(error)));
@@ -409,14 +418,17 @@ impl Slot {
         self.delete(&mut Release { key, create_revision: None, mod_revision: 0 }).await
     }
 
-    /// Runs `release` to its end, and returns a revision at which its key was gone, or may have
-    /// belonged to the next user of the lease.
+    /// Runs `release` to its end, and returns a revision at which its key was gone. Fails with
+    /// `SessionExpired` if the key may belong to the next process of the lease.
     async fn delete(&self, release: &mut Release) -> Result<i64, Error> {
         loop {
             let response = self.client.send_repeatable(release.txn()).await?;
             let revision = response.revision();
-            if release.on_response(response) || self.expiry.have_renewals_ended() {
+            if release.on_response(response) {
                 return Ok(revision);
+            }
+            if self.expiry.have_renewals_ended() {
+                return Err(Error::SessionExpired);
             }
         }
     }

@@ -35,9 +35,11 @@ const SESSION_TTL: i64 = 60;
 /// Delay before repeating a request that failed because there is no leader or the member is
 /// overloaded.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long after its start an Unlock or Resign may still follow a change of the key, at a member
-/// that has been cut off. The client may then have given up unnoticed, and acquired the lock again.
-const RELEASE_RETRY_MAX: Duration = Duration::from_secs(1);
+/// How long after its start an Unlock or Resign may still follow a change of the key. After a
+/// longer delay, the client may have given up unnoticed, and acquired the lock again.
+const RELEASE_RETRY_MAX: Duration = Duration::from_secs(7);
+/// Replaces [`RELEASE_RETRY_MAX`] at a member that has lost its leader, and maybe its client too.
+const CUT_OFF_RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// The start of the reason for which a watcher over a limit is canceled.
 const EXHAUSTED_REASON: &str = "rpc error: code = ResourceExhausted desc = ";
@@ -310,7 +312,8 @@ impl<M: MemberApi> Services<M> {
             }
 
             let was_cut_off = !had_leader || leader_known.has_changed().unwrap_or(true);
-            if was_cut_off && started.elapsed() > RELEASE_RETRY_MAX {
+            let limit = if was_cut_off { CUT_OFF_RETRY_MAX } else { RELEASE_RETRY_MAX };
+            if started.elapsed() > limit {
                 return Err(Error::Timeout);
             }
         }
