@@ -221,11 +221,16 @@ impl<'a> Reader<'a> {
         let config = &*self.config;
         let (urls, requires_certificates) = match keys::tls_side(flag)? {
             "client" => (
-                &config.listen_client_urls,
+                [
+                    &config.listen_client_urls[..],
+                    &config.listen_client_http_urls,
+                    &config.listen_metrics_urls,
+                ]
+                .concat(),
                 config.client_cert_auth || !config.trusted_ca_file.is_empty(),
             ),
             _ => (
-                &config.listen_peer_urls,
+                config.listen_peer_urls.to_vec(),
                 config.peer_client_cert_auth || !config.peer_trusted_ca_file.is_empty(),
             ),
         };
