@@ -142,7 +142,7 @@ fn serve_http<M: MemberApi>(
     }
 
     let is_http1 = request.version() != http::Version::HTTP_2;
-    let is_get = request.method() == http::Method::GET;
+    let is_scrape = request.uri().path() == "/metrics";
     let pending = (server.http)(server.clone(), protocols, conn.clone(), request);
 
     Call::boxed(Box::pin(async move {
@@ -160,7 +160,7 @@ fn serve_http<M: MemberApi>(
         }
 
         response.map(|body| {
-            if is_get
+            if is_scrape
                 && let Body::Text(text) = &body
                 && let Some(text) = cover_for_monitoring(text)
             {

@@ -317,8 +317,8 @@ pub fn with_reservation(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     Ok(reservation.attach(data))
 }
 
-/// Counts the response `data` against an allowance that no other client can use up, if it fits. A
-/// scrape of `/metrics` would otherwise be the largest holder when many small clients fill memory.
+/// Counts the response `data` against an allowance that only `/metrics` uses, if it fits. A
+/// scrape would otherwise be the largest holder when many small clients fill memory.
 pub(crate) fn cover_for_monitoring(data: &Bytes) -> Option<Bytes> {
     static ALLOWANCE: Semaphore = Semaphore::const_new(2 << 20);
 

@@ -636,5 +636,10 @@ mod tests {
         assert!(accountant.try_hold(&1, Claim::default(), put));
         assert!(accountant.try_start(&2, MIB).is_none());
         assert!(accountant.take_decisions().is_empty());
+
+        // The lower capacity applies once the response has been read.
+        accountant.record(&0, response, Claim::default());
+        accountant.measure(96 * MIB, 110 * MIB, 8 * MIB);
+        assert!(!accountant.try_hold(&1, put, Claim { bytes: 30 * MIB, ..put }));
     }
 }
