@@ -256,6 +256,11 @@ impl TestCluster {
         self.start_members(&[n]);
     }
 
+    /// Starts member `n` without waiting for it, because it may be unable to reach a quorum.
+    pub fn spawn(&mut self, n: usize) {
+        self.running[n] = Some(self.launches[n].spawn());
+    }
+
     /// Starts several members concurrently, because they may need each other to reach quorum.
     pub fn start_members(&mut self, indexes: &[usize]) {
         let launches: Vec<Launch> = indexes.iter().map(|n| self.launches[*n].clone()).collect();

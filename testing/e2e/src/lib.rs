@@ -11,6 +11,7 @@
 //!   simulate an outage.
 //! * [`net`] puts members in separate network namespaces. [`recorder`] runs a workload and records
 //!   its responses, and [`linear`] checks them for linearizability.
+//! * [`relay`] delays a member's peer traffic, and [`cgroup`] limits its CPU time.
 //! * [`latency`] measures the latency that well-behaved clients see while another client
 //!   misbehaves.
 //! * [`wire`] is a raw gRPC client that takes a method path and bytes, so tests control message
@@ -47,6 +48,7 @@ macro_rules! long_test {
 }
 
 pub mod certs;
+pub mod cgroup;
 pub mod check;
 pub mod cluster;
 pub mod fatal;
@@ -64,6 +66,7 @@ pub mod process;
 pub mod program;
 pub mod record;
 pub mod recorder;
+pub mod relay;
 pub mod request;
 pub mod rng;
 pub mod scrape;

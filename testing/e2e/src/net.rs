@@ -123,6 +123,11 @@ impl Net {
         });
     }
 
+    /// Undoes one call of [`Net::cut`].
+    pub fn uncut(&self, from: usize, to: usize) {
+        self.rule("del", from, to, "blackhole").expect("failed to delete a routing rule");
+    }
+
     /// Drops all packets between two members, in both directions.
     pub fn cut_both(&self, one: usize, other: usize) {
         self.cut(one, other);
@@ -192,9 +197,20 @@ impl Net {
         ip(&arguments)
     }
 
-    /// Moves the current thread, and threads that it spawns later, into the router namespace.
-    fn enter(&self) {
-        let path = format!("/run/netns/{}", self.router());
+    /// Runs `work` in the namespace of member `n`. Threads that it spawns stay there.
+    pub fn beside_member<T: Send>(&self, n: usize, work: impl FnOnce() -> T + Send) -> T {
+        let inside = || {
+            self.enter(n + 1);
+            work()
+        };
+        let result = std::thread::scope(|scope| scope.spawn(inside).join());
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    /// Moves the current thread, and threads that it spawns later, into a namespace. Number 0 is
+    /// the router's.
+    fn enter(&self, namespace: usize) {
+        let path = format!("/run/netns/{}", self.namespaces[namespace]);
         let file = std::fs::File::open(&path).unwrap_or_else(|e| panic!("{path}: {e}"));
         let moved = move_into_link_name_space(
             std::os::fd::AsFd::as_fd(&file),
@@ -222,7 +238,7 @@ pub fn run<T: Send>(net: Option<&Net>, work: impl Future<Output = T> + Send) -> 
 pub fn run_local<T: Send>(net: Option<&Net>, work: impl AsyncFnOnce() -> T + Send) -> T {
     let inside = || {
         if let Some(net) = net {
-            net.enter();
+            net.enter(0);
         }
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
