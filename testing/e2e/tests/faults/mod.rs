@@ -7,6 +7,7 @@ mod fairness;
 mod full_disk;
 mod hangs;
 mod hostile;
+mod incidents;
 mod kills;
 mod log_output;
 mod partitions;

@@ -51,7 +51,8 @@ struct Site {
     dir: TempDir,
 }
 
-fn program(implementation: Implementation, name: &str) -> PathBuf {
+/// Returns the path of `etcd`, `etcdctl` or `etcdutl` of an implementation.
+pub fn program(implementation: Implementation, name: &str) -> PathBuf {
     match implementation {
         Implementation::Go => Reference::find().unwrap().program("3.7", name),
         Implementation::Oxetcd if name == "etcd" => oxetcd_binary(),
