@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// Maximum number of messages queued for a stream (Go etcd's `streamBufSize`). Further messages are
 /// dropped and reported.
@@ -91,13 +91,25 @@ struct Attached {
     /// Incremented on each attachment, so that an old connection cannot detach a newer one.
     generation: u64,
     queue: Option<mpsc::Sender<Message>>,
+    /// The time of the last write, while the stream waits for something to write.
+    idle_since: Option<Instant>,
+}
+
+impl Attached {
+    /// Returns whether the stream has missed its heartbeats, because this process was paused. The
+    /// peer has then closed it, and a proposal that is written to it would be lost.
+    fn has_expired(&self) -> bool {
+        self.idle_since.is_some_and(|since| since.elapsed() >= IO_TIMEOUT)
+    }
 }
 
 impl Writer {
     pub fn try_enqueue(&self, message: Message) -> EnqueueResult {
         use mpsc::error::TrySendError;
-        match &self.0.lock().queue {
+        let attached = self.0.lock();
+        match &attached.queue {
             None => EnqueueResult::Detached(message),
+            Some(_) if attached.has_expired() => EnqueueResult::Detached(message),
             Some(queue) => match queue.try_send(message) {
                 Ok(()) => EnqueueResult::Queued,
                 Err(TrySendError::Full(_)) => EnqueueResult::Full,
@@ -115,6 +127,7 @@ impl Writer {
         let mut attached = self.0.lock();
         attached.generation += 1;
         attached.queue = Some(sender);
+        attached.idle_since = None;
         (attached.generation, receiver)
     }
 
@@ -126,6 +139,21 @@ impl Writer {
             attached.queue = None;
         }
         is_attached
+    }
+
+    /// Records [`Attached::idle_since`] for the connection with this `generation`. Returns `false`
+    /// if that has expired.
+    fn set_idle_since(&self, generation: u64, since: Option<Instant>) -> bool {
+        let mut attached = self.0.lock();
+        if attached.generation != generation {
+            return true;
+        }
+        if attached.has_expired() {
+            return false;
+        }
+
+        attached.idle_since = since;
+        true
     }
 
     /// Returns whether a newer connection has replaced the one with this `generation`.
@@ -169,6 +197,7 @@ pub(crate) struct Outgoing {
     queue: mpsc::Receiver<Message>,
     encoder: Encoder,
     heartbeat: Interval,
+    written_at: Instant,
 }
 
 impl Outgoing {
@@ -180,7 +209,7 @@ impl Outgoing {
             Kind::Message => Encoder::Message,
         };
 
-        let first_tick = tokio::time::Instant::now() + HEARTBEAT;
+        let first_tick = Instant::now() + HEARTBEAT;
         let mut heartbeat = tokio::time::interval_at(first_tick, HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -195,7 +224,16 @@ impl Outgoing {
             "established TCP streaming connection with remote peer"
         );
 
-        Outgoing { link, kind, writer, generation, queue, encoder, heartbeat }
+        Outgoing {
+            link,
+            kind,
+            writer,
+            generation,
+            queue,
+            encoder,
+            heartbeat,
+            written_at: Instant::now(),
+        }
     }
 
     /// Polls for the next batch of encoded messages, or `None` when the stream ends.
@@ -223,9 +261,15 @@ impl Outgoing {
             let _ = self.heartbeat.poll_tick(cx);
         }
 
+        let idle_since = buffer.is_empty().then_some(self.written_at);
+        if !self.writer.set_idle_since(self.generation, idle_since) {
+            return Poll::Ready(None);
+        }
         if buffer.is_empty() {
             return Poll::Pending;
         }
+
+        self.written_at = Instant::now();
         self.link.meter.sent_bytes.add(buffer.len());
         Poll::Ready(Some(buffer.freeze()))
     }
