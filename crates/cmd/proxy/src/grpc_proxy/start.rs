@@ -68,15 +68,14 @@ fn fatal(text: &str, error: &str) -> Exit {
     Exit::code(1)
 }
 
-async fn monitor_memory(limit: u64, kv: Arc<Kv>) {
-    let memory = Memory::new(limit);
+async fn monitor_memory(memory: Memory, kv: Arc<Kv>) {
     loop {
         tokio::time::sleep(memory.measure(0, || kv.clear_cache())).await;
     }
 }
 
 async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
-    let memory_limit = parse_memory_limit(args.text("memory-limit")).map_err(fail)?;
+    let memory = Memory::new(parse_memory_limit(args.text("memory-limit")).map_err(fail)?);
     let listener_tls = listener_tls(args)?;
     let listen = args.text("listen-addr");
     let listener = listen_at(listen).await?;
@@ -87,9 +86,10 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
 
     let private_upstreams = upstreams::private_limit(max_connections);
     let max_clients = max_connections - private_upstreams * upstreams::DESCRIPTORS_PER_PRIVATE;
-    let services = services(args, &listener_tls, private_upstreams).await?;
+    let watch_queue_bytes = memory.plan().limit / 8;
+    let services = services(args, &listener_tls, private_upstreams, watch_queue_bytes).await?;
     let threads = spawn_workers(&ClientHandler(services.clone()), limits(args))?;
-    tokio::spawn(monitor_memory(memory_limit, services.kv.clone()));
+    tokio::spawn(monitor_memory(memory, services.kv.clone()));
 
     let (_running, stop) = watch::channel(false);
     let clients = grpc::accept(
@@ -213,6 +213,7 @@ async fn services(
     args: &Parsed,
     listener_tls: &Option<tls::Settings>,
     private_upstreams: usize,
+    watch_queue_bytes: usize,
 ) -> Result<Arc<Services>, Exit> {
     let config = cluster_config(args).await?;
     let endpoint = config.endpoints.first().cloned().unwrap_or_default();
@@ -253,7 +254,7 @@ async fn services(
 
     Ok(Arc::new(Services {
         kv: Arc::new(Kv::new(namespace.clone(), ordered, leasing)),
-        watches: WatchProxy::new(cluster, namespace),
+        watches: WatchProxy::new(cluster, namespace, watch_queue_bytes),
         leases: LeaseProxy::new(upstreams.light.clone()),
         upstreams,
         view,

@@ -139,7 +139,11 @@ async fn watches_end_when_access_is_revoked() {
         as_root(&client, request::PUT, request::put("k/a", "2")).await;
         assert_eq!(next(&mut root).await, "1 event");
         assert_eq!(next(&mut reader).await, format!("Unavailable: {INVALID_TOKEN}"));
-        assert_eq!(next(&mut writer).await, format!("Unavailable: {DENIED}"));
+
+        // The proxy has already tried to resume the watch, and cancels only that one.
+        let prefix =
+            if proxied { "rpc error: code = PermissionDenied desc =" } else { "Unavailable:" };
+        assert_eq!(next(&mut writer).await, format!("{prefix} {DENIED}"));
     }
 }
 

@@ -57,6 +57,8 @@ pub struct WatchProxy {
     client: Client,
     namespace: Option<Namespace>,
     hubs: Mutex<HashMap<WatchKey, Arc<Hub>>>,
+    /// Maximum total size in bytes of the responses that are queued for one client.
+    pub queue_bytes: usize,
 }
 
 /// All client watchers with the same key range, options and token, divided into groups that each
@@ -101,8 +103,12 @@ impl Drop for Group {
 
 impl WatchProxy {
     /// Creates a watch proxy that opens upstream watches through `client`.
-    pub fn new(client: Client, namespace: Option<Namespace>) -> Arc<WatchProxy> {
-        Arc::new(WatchProxy { client, namespace, hubs: Mutex::default() })
+    pub fn new(
+        client: Client,
+        namespace: Option<Namespace>,
+        queue_bytes: usize,
+    ) -> Arc<WatchProxy> {
+        Arc::new(WatchProxy { client, namespace, hubs: Mutex::default(), queue_bytes })
     }
 
     /// Starts `watchers` with one new watch on the cluster. Once that has caught up, it may be
@@ -476,18 +482,14 @@ impl Watcher {
 
     /// Forwards an upstream cancellation to the client.
     fn cancel(self, response: &pb::WatchResponse) {
-        let access_errors = [
-            api::Error::InvalidAuthToken,
-            api::Error::AuthOldRevision,
-            api::Error::UserEmpty,
-            api::Error::PermissionDenied,
-        ];
+        let token_errors =
+            [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
         if self.created
             && let Some(error) =
-                access_errors.iter().find(|error| response.cancel_reason.ends_with(error.message()))
+                token_errors.iter().find(|error| response.cancel_reason.ends_with(error.message()))
         {
-            // The cluster canceled a running watch because its access has ended. Fail the client's
-            // whole stream, as a member does, so that the client tries again or reports why not.
+            // The cluster canceled a running watch because its token is stale or missing. Fail the
+            // client's whole stream, as a member does, so that the client authenticates again.
             return self.outbox.fail(tonic::Status::unavailable(error.message()));
         }
 

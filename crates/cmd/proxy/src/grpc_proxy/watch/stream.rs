@@ -26,8 +26,6 @@ use tonic::Status;
 /// Maximum number of responses queued for a client, as in Go etcd. A watcher that finds the queue
 /// full is detached from its upstream watch and restarted when the queue has drained.
 const RESPONSES_MAX: usize = 1024;
-/// Maximum total size in bytes of the responses queued for a client.
-const BYTES_MAX: usize = 16 << 20;
 /// Maximum number of IDs that a client's stream remembers for watches that the cluster canceled.
 /// Such an ID is not reused until the client cancels the watch too.
 const ENDED_MAX: usize = 4096;
@@ -158,7 +156,7 @@ impl Outbox {
     }
 
     /// Queues one response for the client without waiting. Returns `Full` if the queue holds
-    /// `RESPONSES_MAX` responses or, when `is_bounded` is set, would exceed `BYTES_MAX`.
+    /// `RESPONSES_MAX` responses or, when `is_bounded` is set, would exceed its size limit.
     fn push(
         &self,
         inner: &mut Inner,
@@ -167,7 +165,7 @@ impl Outbox {
     ) -> OfferResult {
         let size = response.encoded_len();
         let queued_bytes = self.bytes.load(Ordering::Relaxed);
-        if is_bounded && queued_bytes > 0 && queued_bytes + size > BYTES_MAX {
+        if is_bounded && queued_bytes > 0 && queued_bytes + size > self.watches.queue_bytes {
             return OfferResult::Full;
         }
 
@@ -343,7 +341,7 @@ impl Outbox {
     /// which is when paused watchers may resume.
     fn has_capacity(&self) -> bool {
         self.out.capacity() >= RESPONSES_MAX / 2
-            && self.bytes.load(Ordering::Relaxed) <= BYTES_MAX / 2
+            && self.bytes.load(Ordering::Relaxed) <= self.watches.queue_bytes / 2
     }
 
     fn has_deferred(&self) -> bool {
