@@ -243,7 +243,7 @@ impl<'a> Reader<'a> {
             "peer-trusted-ca-file" => {
                 !requires_certificates && !is_declined("peer-client-cert-auth")
             }
-            name => name.contains("-allowed-") || name.ends_with("-crl-file"),
+            name => flag.file_key().contains("allowed-") || name.ends_with("-crl-file"),
         };
 
         let uses_tls = urls.iter().any(|url| url.is_tls());

@@ -992,6 +992,7 @@ fn ignored_key_prevents_the_start_only_if_it_would_restrict_access() {
     for (text, is_refused) in [
         (format!("{client}: {{auto-tls: true}}\nclient-cert-auth: true"), true),
         (format!("{client}: {{auto-tls: true, ca-file: a}}"), true),
+        (format!("{client}: {{trusted-ca-file: a, allowed_cn: [a]}}"), true),
         (format!("{peer}: {{trusted-ca-file: a, cert-allowed-cn: a}}"), true),
         (format!("{peer}: {{trusted-ca-file: a, client-crl-file: a}}"), true),
         (format!("{client}: {{trusted-ca-file: a}}\nclient-cert-auth: true"), false),
