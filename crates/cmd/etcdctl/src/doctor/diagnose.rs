@@ -534,6 +534,9 @@ fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
                 "give it more memory (--memory-limit), or delete unneeded keys and then run: {}",
                 hints::compaction_command("")
             )
+        } else if is_far_below_quota(diagnostics) {
+            problem += ". No member is near its quota, so a client may have raised it";
+            "if writes may resume, run: etcdctl alarm disarm".into()
         } else {
             // The full member may not be among those that have responded.
             if let Some((fullest, quota)) = diagnostics.fullest()
@@ -552,6 +555,12 @@ fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let member = if id == 0 { String::new() } else { diagnostics.name_of(id) };
         findings.push(Finding { severity: Critical, check: "alarm", member, problem, remedy });
     }
+}
+
+/// Returns whether every member is known to use less than half of its quota.
+fn is_far_below_quota(diagnostics: &Diagnostics) -> bool {
+    let is_low = |member: &Member| member.quota().is_some_and(|quota| quota.percent() < 50);
+    diagnostics.members.iter().all(is_low)
 }
 
 /// Returns how much of its memory the member's key index uses, if that is over 80%.
