@@ -158,6 +158,8 @@ pub enum Output<T> {
     LeaseEnded(api::LeaseId),
     /// Write these records to the audit log.
     Audit(Vec<crate::audit::Record>),
+    /// A peer's proposal was dropped for this reason. Count it.
+    Dropped(api::Error),
     /// A message to log for the operator.
     Note(String),
     /// A log line from raft.

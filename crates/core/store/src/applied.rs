@@ -103,7 +103,7 @@ pub struct Applied {
     /// Maps each key that has a lease to the lease ID. See `attached.rs`.
     pub(crate) attached: Tree<Strings, LeaseId>,
     pub(crate) auth: crate::auth::Auth,
-    /// The active alarms, each with whether it is [manual](Applied::has_manual_nospace).
+    /// The active alarms, each with whether an oxetcd member has raised it for lack of space.
     pub(crate) alarms: Arc<BTreeMap<(MemberId, i32), bool>>,
     pub(crate) members: Arc<BTreeMap<MemberId, Member>>,
     pub(crate) removed: Arc<BTreeSet<MemberId>>,
@@ -155,9 +155,10 @@ impl Applied {
             .collect()
     }
 
-    /// Returns whether a client has raised NOSPACE for `member_id`, for example to freeze writes.
+    /// Returns whether NOSPACE is active for `member_id`, and a client may have raised it to
+    /// freeze writes. The alarms of Go etcd and of oxetcd 0.1.0 do not record their cause.
     pub fn has_manual_nospace(&self, member_id: MemberId) -> bool {
-        self.alarms.get(&(member_id, pb::AlarmType::Nospace as i32)) == Some(&true)
+        self.alarms.get(&(member_id, pb::AlarmType::Nospace as i32)) == Some(&false)
     }
     /// Returns the cluster members in ascending ID order.
     pub fn members(&self) -> Vec<pb::Member> {

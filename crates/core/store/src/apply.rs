@@ -810,7 +810,7 @@ impl Store {
     fn alarm(
         &mut self,
         r: &pb::AlarmRequest,
-        is_from_client: bool,
+        is_marked: bool,
         effects: &mut Vec<Effect>,
     ) -> pb::AlarmResponse {
         use pb::alarm_request::AlarmAction;
@@ -823,12 +823,11 @@ impl Store {
                 alarms.filter(|(_, alarm)| has_no_type || *alarm == r.alarm).copied().collect()
             }
             Ok(AlarmAction::Activate) if !has_no_type => {
-                let was_manual = self.state.alarms.get(&alarm_key).copied();
-                let is_manual = was_manual == Some(true)
-                    || (is_from_client && r.alarm == pb::AlarmType::Nospace as i32);
+                let was_automatic = self.state.alarms.get(&alarm_key).copied();
+                let is_automatic = is_marked && was_automatic != Some(false);
 
-                if was_manual != Some(is_manual) {
-                    Arc::make_mut(&mut self.state.alarms).insert(alarm_key, is_manual);
+                if was_automatic != Some(is_automatic) {
+                    Arc::make_mut(&mut self.state.alarms).insert(alarm_key, is_automatic);
                     self.save_alarm(alarm_key);
                     effects.push(Effect::AlarmsChanged);
                 }
@@ -853,9 +852,10 @@ impl Store {
 
     fn save_alarm(&mut self, (member_id, alarm): (MemberId, i32)) {
         let key = pb::AlarmMember { member_id: member_id.0, alarm }.encode_to_vec();
-        let is_manual = self.state.alarms.get(&(member_id, alarm)).copied();
-        let value = |is_manual| Bytes::from(if is_manual { schema::MANUAL_ALARM } else { "" });
-        self.set(schema::ALARM, &key, is_manual.map(value));
+        let is_automatic = self.state.alarms.get(&(member_id, alarm)).copied();
+        let value =
+            |is_automatic| Bytes::from(if is_automatic { schema::AUTOMATIC_ALARM } else { "" });
+        self.set(schema::ALARM, &key, is_automatic.map(value));
 
         // Log the alarm change in the words of Go etcd 3.5. Later releases log nothing when an
         // alarm changes.
@@ -864,7 +864,7 @@ impl Store {
             alarm,
             from = format!("{member_id:x}"),
             "alarm {}",
-            if is_manual.is_some() { "raised" } else { "disarmed" }
+            if is_automatic.is_some() { "raised" } else { "disarmed" }
         );
     }
 

@@ -5,8 +5,8 @@ use crate::index::Rev;
 use api::Revision;
 
 pub const ALARM: &str = "alarm";
-/// The value of a NOSPACE alarm that a client has raised. Go etcd reads only the keys of alarms.
-pub const MANUAL_ALARM: &str = "manual";
+/// The value of a NOSPACE alarm that oxetcd has raised. Go etcd reads only the keys of alarms.
+pub const AUTOMATIC_ALARM: &str = "automatic";
 pub const AUTH: &str = "auth";
 pub const AUTH_ROLES: &str = "authRoles";
 pub const AUTH_USERS: &str = "authUsers";

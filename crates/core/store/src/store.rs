@@ -337,7 +337,7 @@ impl Store {
         for (key, value) in backend.pairs(schema::ALARM)? {
             let alarm = pb::AlarmMember::decode(key).map_err(|e| decode_error("alarm", &e))?;
             let key = (MemberId(alarm.member_id), alarm.alarm);
-            Arc::make_mut(&mut self.state.alarms).insert(key, value == schema::MANUAL_ALARM);
+            Arc::make_mut(&mut self.state.alarms).insert(key, value == schema::AUTOMATIC_ALARM);
         }
 
         self.restore_members(&backend)?;

@@ -70,7 +70,10 @@ impl<M: MemberApi> ServerState<M> {
         conn: &ConnectionInfo,
         request: Request<RequestBody>,
     ) -> Response<Body> {
-        if let Some(visible) = self.services.member.until_visible() {
+        if let Some(mut visibility) = self.services.member.visibility()
+            && !*visibility.borrow()
+        {
+            let visible = crate::unready::until(&mut visibility, true);
             let mut stop = self.stop.clone();
             tokio::select! {
                 () = visible => {}

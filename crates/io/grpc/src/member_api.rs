@@ -157,8 +157,8 @@ pub trait MemberApi: Send + Sync + 'static {
     fn write_revoked(&self, principal: Principal, key: Bytes) -> BoxFuture<'static, api::Error>;
     /// Returns a channel whose value is `true` while the member knows a leader.
     fn leader_known(&self) -> watch::Receiver<bool>;
-    /// If the member is still hidden from ordinary clients, returns the wait until it is not.
-    fn until_visible(&self) -> Option<BoxFuture<'static, ()>> {
+    /// Returns a channel whose value is `false` while the member is hidden from ordinary clients.
+    fn visibility(&self) -> Option<watch::Receiver<bool>> {
         None
     }
     /// Returns whether the member has just started and may not know the leader yet. Go etcd does

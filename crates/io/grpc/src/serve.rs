@@ -374,9 +374,11 @@ impl<M: MemberApi> Server<M> {
         let Connection { stream, protocols, mut security, slot, mut memory } = connection;
 
         let serves_grpc = matches!(protocols, Protocols::All | Protocols::Grpc);
-        let visible = if serves_grpc { self.state.services.member.until_visible() } else { None };
+        let mut visibility =
+            if serves_grpc { self.state.services.member.visibility() } else { None };
+        let is_hidden = visibility.as_ref().is_some_and(|visibility| !*visibility.borrow());
         // HTTPS probes offer both versions of HTTP, and gRPC clients only the one that must wait.
-        if visible.is_some() && protocols == Protocols::All {
+        if is_hidden && protocols == Protocols::All {
             security = Arc::new(security.preferring_http1());
         }
 
@@ -390,7 +392,8 @@ impl<M: MemberApi> Server<M> {
         };
         let Some(Secured { io: mut stream, conn }) = secured else { return };
 
-        if let Some(visible) = visible {
+        if is_hidden && let Some(visibility) = &mut visibility {
+            let visible = crate::unready::until(visibility, true);
             let admitted = tokio::select! {
                 () = std::future::poll_fn(|cx| owner.poll_closed(cx)) => return,
                 admitted = Box::pin(crate::unready::admit(stream, visible)) => admitted,
@@ -398,6 +401,17 @@ impl<M: MemberApi> Server<M> {
             };
             let Some(admitted) = admitted else { return };
             stream = admitted;
+        }
+
+        // Make the client move to another member if this one is hidden again. The task ends with
+        // the connection.
+        let mut closer = tokio::task::JoinSet::new();
+        if let Some(mut visibility) = visibility {
+            closer.spawn(async move {
+                crate::unready::until(&mut visibility, true).await;
+                crate::unready::until(&mut visibility, false).await;
+                owner.close();
+            });
         }
 
         // Go etcd serves TLS connections with net/http, which does not limit pings.

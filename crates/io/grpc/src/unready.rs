@@ -1,4 +1,4 @@
-//! Hides a member that has not caught up since its start from ordinary HTTP/2 clients.
+//! Hides a member from ordinary HTTP/2 clients until it has caught up.
 //!
 //! clientv3 uses every endpoint that completes the handshake, whatever its calls return. The
 //! server's preface therefore waits, as it does in Go etcd. HTTP/1 passes, for probes, and so does
@@ -11,11 +11,19 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
 
 /// Number of bytes that are read from a waiting client, in order to notice that it has left.
 const RECEIVED_MAX: usize = 4096;
 /// The ID of `SETTINGS_INITIAL_WINDOW_SIZE`, which is followed by its value.
 const WINDOW_SETTING: [u8; 2] = [0, 4];
+
+/// Completes once `visibility` has the `wanted` value. A member that has stopped never has.
+pub(crate) async fn until(visibility: &mut watch::Receiver<bool>, wanted: bool) {
+    if visibility.wait_for(|is_visible| *is_visible == wanted).await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
 
 /// Returns `io` once the member is `ready` or the client may pass, or `None` if the client leaves.
 pub(crate) async fn admit(mut io: BoxedIo, ready: impl Future<Output = ()>) -> Option<BoxedIo> {

@@ -455,6 +455,7 @@ impl Core {
         self.hub.report_gap(self.member.applied());
         self.recorder.publish_status(&self.member, &self.shared.stats);
         self.shared.status.set_wait(self.member.wait());
+        self.shared.status.set_left_behind(self.member.is_left_behind());
         self.shared.status.set_stall(self.member.stall());
         // Requests that require a leader must outlast a brief loss of its connections.
         self.shared.status.set_leader(self.member.raft().last_known_leader());
@@ -531,6 +532,7 @@ impl Core {
                     });
                 }
                 Output::Serving => self.on_serving(),
+                Output::Dropped(reason) => super::reply_batcher::report_limit(&reason),
                 Output::Note(text) => info!("{text}"),
                 Output::RaftLog(line) => super::events::raft(&line),
                 Output::MembersChanged => have_members_changed = true,

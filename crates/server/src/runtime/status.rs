@@ -29,7 +29,8 @@ pub struct Status {
     /// Whether the member has applied the attributes entry that it proposes at startup, and
     /// therefore everything that was committed while it was down.
     caught_up: AtomicBool,
-    /// Whether ordinary clients are served: once the member has caught up, and always by a replica.
+    /// Whether ordinary clients are served: always by a replica, and otherwise once the member has
+    /// caught up, unless a full disk has left it behind.
     visible: watch::Sender<bool>,
     /// When the member had loaded its data and could first hear from a leader.
     loaded_at: Instant,
@@ -186,12 +187,17 @@ impl Status {
         is_first
     }
 
-    /// See [`grpc::MemberApi::until_visible`].
-    pub fn until_visible(&self) -> Option<impl Future<Output = ()> + use<>> {
-        let mut visible = (!*self.visible.borrow()).then(|| self.visible.subscribe())?;
-        Some(async move {
-            let _ = visible.wait_for(|is_visible| *is_visible).await;
-        })
+    /// Takes [`Member::is_left_behind`].
+    pub fn set_left_behind(&self, is_left_behind: bool) {
+        let is_visible = self.is_replica || (self.is_caught_up() && !is_left_behind);
+        if *self.visible.borrow() != is_visible {
+            self.visible.send_replace(is_visible);
+        }
+    }
+
+    /// See [`grpc::MemberApi::visibility`].
+    pub fn watch_visibility(&self) -> watch::Receiver<bool> {
+        self.visible.subscribe()
     }
 
     /// Returns whether the member has just started and may not have heard from the leader yet.

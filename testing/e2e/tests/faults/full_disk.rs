@@ -1,6 +1,6 @@
 //! Fills the disk of a follower and then of the leader in a three-member cluster.
 //!
-//! A member with a full disk rejects puts with `mvcc: database space exceeded`. It raises no alarm,
+//! A leader with a full disk rejects puts with `mvcc: database space exceeded`. It raises no alarm,
 //! so the error clears once space is freed. It still serves reads and deletes, and transfers
 //! leadership if it is the leader. It exits only when its preallocated WAL space also runs out, and
 //! can be restarted once there is space. No acknowledged write is lost.
@@ -83,12 +83,13 @@ impl Fixture {
         }
     }
 
-    /// Sends puts to a member until it rejects one for lack of space.
-    async fn put_until_rejected(&mut self, member: usize) {
+    /// Sends puts to the leader until it rejects one for lack of space, or is no longer the leader.
+    async fn put_until_full(&mut self, member: usize) {
         let deadline = Instant::now() + cluster::CLUSTER_TIMEOUT;
         for n in 0.. {
             match self.put(member, n).await {
                 Err(e) if e.message() == SPACE_EXCEEDED => return,
+                _ if self.cluster.leader().await != member => return,
                 other => assert!(
                     Instant::now() < deadline,
                     "member {member} does not reject puts: {other:?}\n{}",
@@ -180,8 +181,7 @@ async fn member_survives_full_disk_until_wal_is_exhausted() {
     let follower = (leader + 1) % 3;
 
     fixture.disks[follower].fill();
-    fixture.put_until_rejected(follower).await;
-    fixture.load(leader, 20).await;
+    fixture.load(follower, 20).await;
     fixture.assert_serves_reads_and_deletes(follower).await;
     assert_eq!(
         fixture.cluster.leader().await,
@@ -193,7 +193,7 @@ async fn member_survives_full_disk_until_wal_is_exhausted() {
     fixture.assert_no_lost_writes().await;
 
     fixture.disks[leader].fill();
-    fixture.put_until_rejected(leader).await;
+    fixture.put_until_full(leader).await;
     let transferred = fixture
         .cluster
         .server(leader)

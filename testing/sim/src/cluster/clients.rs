@@ -165,9 +165,12 @@ impl World {
         let action =
             if raised_by.is_some() { AlarmAction::Deactivate } else { AlarmAction::Activate };
 
+        // Name a removed member if there is one, as if it had been found just before its removal.
+        let suspect = self.retired.first().copied().unwrap_or(node);
+
         let op = Op::Alarm(pb::AlarmRequest {
             action: action as i32,
-            member_id: raised_by.unwrap_or(node),
+            member_id: raised_by.unwrap_or(suspect),
             alarm,
         });
         self.call(node, CallKind::Write(op.clone()), op.request())
@@ -181,12 +184,12 @@ impl World {
     fn send_write(&mut self, node: u64) -> Result<(), String> {
         let mut op = self.generate(node, |generator| generator.op());
 
-        // Let some alarms name a removed member, as if it had raised them just before its removal.
+        // A NOSPACE that a client raises would outlast the run, and block the final puts.
         if let Op::Alarm(alarm) = &mut op
-            && let Some(removed) = self.retired.first()
-            && self.rng.one_in(2)
+            && alarm.action() == pb::alarm_request::AlarmAction::Activate
+            && self.plan.quota == 0
         {
-            alarm.member_id = *removed;
+            alarm.set_action(pb::alarm_request::AlarmAction::Get);
         }
 
         // Leave compaction to autopilot if the quota will make it compact.

@@ -867,7 +867,7 @@ impl World {
                 self.begin_db_snapshot(id, call)
             }
             Output::Snapshot { .. } => Err("a snapshot was forwarded".into()),
-            Output::Serving | Output::MembersChanged => Ok(()),
+            Output::Serving | Output::MembersChanged | Output::Dropped(_) => Ok(()),
         }
     }
 

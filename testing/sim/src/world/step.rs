@@ -184,7 +184,9 @@ impl World {
                 self.log_event(|| text);
                 Ok(())
             }
-            Output::Serving | Output::MembersChanged | Output::Tokens(_) => Ok(()),
+            Output::Dropped(_) | Output::Serving | Output::MembersChanged | Output::Tokens(_) => {
+                Ok(())
+            }
             Output::Removed
             | Output::Forward(_)
             | Output::Captured { .. }

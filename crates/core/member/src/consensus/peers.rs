@@ -365,6 +365,12 @@ impl<T> Member<T> {
         conf.voters == [self.member_id] && conf.learners.is_empty()
     }
 
+    /// Returns whether this follower's WAL is too full for the leader's entries. Clients should
+    /// then use other members.
+    pub fn is_left_behind(&self) -> bool {
+        self.space.has_dropped_entries() && self.leader_term.is_none()
+    }
+
     /// Returns whether this member has known no leader for an election timeout.
     pub fn is_leaderless(&self) -> bool {
         context!(self).is_leaderless()

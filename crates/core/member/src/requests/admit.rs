@@ -23,7 +23,7 @@ const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 
 /// Maximum size of a leader's uncommitted entries, in multiples of the limit for one member. That
 /// is a quarter of the memory limit, which is the reserve for consensus.
-const UNCOMMITTED_SHARES_MAX: usize = 4;
+const LEADER_SHARES: usize = 4;
 
 impl<T> Member<T> {
     /// Admits a call that backpressure has let through, or responds with an error.
@@ -105,9 +105,6 @@ impl<T> Member<T> {
             Request::LeaseLeases(_) => self.list_leases(responder),
             Request::Alarm(r) => {
                 self.propose_within(Class::Control, responder, principal, Waiter::Client, |q| {
-                    // Repeating the request ID changes nothing for Go etcd, and marks the alarm as
-                    // a client's.
-                    q.id = q.header.as_ref().map_or(0, |header| header.id);
                     q.alarm = Some(r)
                 })
             }
@@ -245,7 +242,9 @@ impl<T> Member<T> {
     /// Returns `responder` if the disk and the quota allow `cost` more bytes, and otherwise rejects
     /// the request. A full disk raises no alarm, so writes resume as soon as space is freed.
     fn check_space(&mut self, responder: T, cost: i64) -> Option<T> {
-        if cost > 0 && !self.has_space_for(cost as u64) {
+        // The leader decides for a follower's writes, which the other disks may have room for.
+        let is_follower = self.leader_term.is_none() && self.has_peers();
+        if cost > 0 && !self.has_space_for(cost as u64) && !is_follower {
             self.reply(responder, Err(api::Error::NoSpace));
             return None;
         }
@@ -288,16 +287,22 @@ impl<T> Member<T> {
         }
 
         events::log_quota_exceeded(context!(self), self.apply.status().backend_size());
-        let alarm = self.nospace_alarm();
-        self.propose_as(Waiter::NoSpace(responder), |q| q.alarm = Some(alarm));
+        self.propose_nospace(Waiter::NoSpace(responder));
     }
 
-    pub(crate) fn nospace_alarm(&self) -> pb::AlarmRequest {
-        pb::AlarmRequest {
+    /// Proposes this member's NOSPACE alarm.
+    pub(crate) fn propose_nospace(&mut self, waiter: Waiter<T>) {
+        let alarm = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate as i32,
             member_id: self.member_id.0,
             alarm: pb::AlarmType::Nospace as i32,
-        }
+        };
+
+        self.propose_as(waiter, |q| {
+            // Repeating the request ID marks the alarm as automatic, and changes nothing for Go.
+            q.id = q.header.as_ref().map_or(0, |header| header.id);
+            q.alarm = Some(alarm);
+        });
     }
 
     /// Proposes the CORRUPT alarm for a member. Pass 0 if the corrupt member cannot be identified.
@@ -376,7 +381,7 @@ impl<T> Member<T> {
 
         // Reject the request if the local WAL is full. The peers might commit it, but this member
         // could not apply it or respond.
-        if self.space.has_dropped_entries() && self.leader_term.is_none() {
+        if self.is_left_behind() {
             return Err((responder, api::Error::NoSpace));
         }
         let is_reserved = self.space.reserve_wal_space(data.len() as u64);
@@ -442,13 +447,10 @@ impl<T> Member<T> {
         in_raft.saturating_add(self.proposals.held_bytes() + self.proposals.copied_bytes())
     }
 
-    /// Returns the uncommitted bytes for each member, because a leader holds the proposals of all.
+    /// Returns the uncommitted bytes, or a share of them at a leader, which holds those of all.
     pub(crate) fn uncommitted_share(&self) -> usize {
-        let conf = self.applied.conf_state();
-        let members = conf.voters.len() + conf.learners.len();
-        let shares = if self.leader_term.is_some() { members } else { 1 };
-
-        self.uncommitted_bytes() / shares.clamp(1, UNCOMMITTED_SHARES_MAX)
+        let holds_others = self.leader_term.is_some() && self.has_peers();
+        self.uncommitted_bytes() / if holds_others { LEADER_SHARES } else { 1 }
     }
 
     /// Returns the size that [`crate::Config::max_unwritten_bytes`] limits.

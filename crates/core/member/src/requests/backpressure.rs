@@ -91,7 +91,7 @@ impl<C> Backpressure<C> {
             sync_ms: 0,
             batch_entries,
             byte_budget: stall_bytes,
-            memory_budget: max_unflushed_bytes,
+            memory_budget: stall_bytes,
             entry_budget: stall_entries,
             is_over_memory_limit: false,
             is_nearly_full: false,
@@ -139,7 +139,7 @@ impl<C> Backpressure<C> {
 
     /// Takes the size above which the member rejects writes, so that they wait instead.
     pub fn count_unwritten(&mut self, bytes: usize) {
-        self.memory_budget = self.max_unflushed_bytes.saturating_sub(bytes);
+        self.memory_budget = self.max_unflushed_bytes.max(self.stall_bytes).saturating_sub(bytes);
         self.byte_budget = self.byte_budget.min(self.memory_budget);
     }
 

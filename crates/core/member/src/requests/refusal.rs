@@ -4,7 +4,7 @@
 //! not know the outcome. The refusal is a rejecting `MsgAppResp` from the leader, which raft
 //! ignores at a follower. Each of its entries has a request ID as its index and the error as data.
 
-use crate::Member;
+use crate::{Member, Output};
 use api::raft::{Entry, EntryKind, Message, MessageType};
 use api::{Error, LogIndex, wire};
 
@@ -19,6 +19,8 @@ pub fn is_refusal(message: &Message) -> bool {
 impl<T> Member<T> {
     /// Reports `reason` to the member that has made `proposal`, which will never be appended.
     pub(crate) fn refuse_proposal(&mut self, proposal: &Message, reason: &Error) {
+        self.out.push(Output::Dropped(reason.clone()));
+
         // The term identifies the attempt. Go etcd sets none, and would ignore the refusal.
         if proposal.term != self.raft.basic_status().hard_state.term {
             return;

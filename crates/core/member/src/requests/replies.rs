@@ -63,8 +63,7 @@ impl<T> Member<T> {
             None if self.is_compacting() => {}
             None => {
                 events::log_quota_exceeded(context!(self), self.apply.status().backend_size());
-                let alarm = self.nospace_alarm();
-                self.propose_internal(Internal::Alarm, |q| q.alarm = Some(alarm));
+                self.propose_nospace(Waiter::Internal(Internal::Alarm));
             }
         }
     }

@@ -7,7 +7,7 @@
 
 use crate::config::request_timeout_ms;
 use crate::context::{Context, context};
-use crate::requests::proposals::Internal;
+use crate::requests::proposals::{Internal, Waiter};
 use crate::text::{duration_text, hex, size_text};
 use crate::{Action, Member};
 use api::pb::etcdserverpb::{self as pb, AlarmType};
@@ -247,7 +247,7 @@ impl QuotaMonitor {
         for alarm in cx.applied.alarms() {
             let id = MemberId(alarm.member_id);
 
-            // No cause of ours lies behind it, so only an operator knows when it may end.
+            // Only an operator knows when an alarm of unknown cause may end.
             if alarm.alarm() == AlarmType::Nospace && cx.applied.has_manual_nospace(id) {
                 continue;
             }
@@ -389,8 +389,7 @@ impl<T> Member<T> {
 
         let is_compacting = self.is_compacting();
         if self.quota.poll_index_alarm(context!(self), is_compacting) {
-            let alarm = self.nospace_alarm();
-            self.propose_internal(Internal::Alarm, |q| q.alarm = Some(alarm));
+            self.propose_nospace(Waiter::Internal(Internal::Alarm));
         }
 
         if let Some(request) = self.quota.poll_alarm_to_clear(context!(self), bytes_in_use) {

@@ -437,8 +437,8 @@ impl grpc::MemberApi for Handler {
         self.shared.status.watch_leader()
     }
 
-    fn until_visible(&self) -> Option<BoxFuture<'static, ()>> {
-        Some(Box::pin(self.shared.status.until_visible()?))
+    fn visibility(&self) -> Option<watch::Receiver<bool>> {
+        Some(self.shared.status.watch_visibility())
     }
 
     fn is_starting(&self) -> bool {

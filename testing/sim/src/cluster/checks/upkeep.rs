@@ -32,8 +32,13 @@ impl World {
         // It must clear the alarms of removed members, and its own NOSPACE alarm once it has space.
         let has_space = self.plan.quota == 0 || in_use < self.plan.quota * 3 / 4;
         let stale = applied.alarms().into_iter().find(|alarm| {
+            let id = MemberId(alarm.member_id);
+            if alarm.alarm() == AlarmType::Nospace && applied.has_manual_nospace(id) {
+                return false;
+            }
+
             let is_own_nospace = alarm.member_id == node.id && alarm.alarm() == AlarmType::Nospace;
-            applied.is_removed(MemberId(alarm.member_id)) || (is_own_nospace && has_space)
+            applied.is_removed(id) || (is_own_nospace && has_space)
         });
         if let Some(alarm) = stale {
             return Some(format!("{alarm:x?} is not cleared"));

@@ -237,6 +237,30 @@ fn leader_that_receives_no_proposals_steps_down() {
 }
 
 #[test]
+fn follower_with_a_full_disk_forwards_puts_until_it_is_left_behind() {
+    let mut cluster = start();
+    cluster.node(2).disk.inject(Fault::Full(0));
+
+    for puts in 0.. {
+        assert!(puts < 200, "the WAL never filled");
+        let request = cluster.submit(2, large_put());
+        cluster.advance(100);
+        if cluster.node(2).member.is_left_behind() {
+            break;
+        }
+
+        // The follower refuses only a put that its own WAL has no room for.
+        if cluster.responses[&request].is_err() {
+            assert!(puts > 10, "only {puts} puts were forwarded");
+            cluster.call(3, large_put()).unwrap();
+        }
+    }
+
+    assert!(!cluster.node(3).member.is_left_behind());
+    cluster.call(3, large_put()).unwrap();
+}
+
+#[test]
 fn overloaded_leader_that_drops_proposals_does_not_step_down() {
     let mut cluster = start();
 

@@ -579,7 +579,7 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
         cluster.submit(others[n % 2], big());
     }
     let accepted = last(&mut cluster) - before;
-    assert!((14..=17).contains(&accepted), "{accepted} proposals were accepted");
+    assert!((19..=22).contains(&accepted), "{accepted} proposals were accepted");
 
     // The clients of the other proposals learn that at once.
     let is_refused = |result: &&_| **result == Err(api::Error::RequestTooManyRequests);
