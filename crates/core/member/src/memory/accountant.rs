@@ -153,8 +153,8 @@ pub struct Accountant<C, W> {
     /// The measured memory that no claim covers.
     own: usize,
     capacity: usize,
-    /// The capacity plus what it has lost under requests that were already admitted. The margins
-    /// start here, so that those requests neither displace others nor are displaced for the loss.
+    /// The capacity plus what it has lost under a large request that was already admitted. The
+    /// margins start here, so that the loss makes neither that request nor others fail.
     admitted: usize,
     /// The capacity of an otherwise idle process.
     idle_capacity: usize,
@@ -206,7 +206,7 @@ impl<C: Connection, W> Accountant<C, W> {
         self.capacity = target.saturating_sub(self.own).max(minimum);
         self.idle_capacity = target.saturating_sub(fixed).max(minimum);
 
-        let in_use = self.used().min(self.capacity + self.total.in_flight());
+        let in_use = self.used().min(self.capacity + self.dominant_in_flight());
         self.admitted = self.admitted.min(in_use).max(self.capacity);
         self.start_waiters();
     }
@@ -354,6 +354,17 @@ impl<C: Connection, W> Accountant<C, W> {
                 self.decisions.extend(refused.map(Decision::Refuse));
             }
         }
+    }
+
+    /// Returns the bytes in flight of a connection that has most of them, if memory is short. A
+    /// flood from many connections has none, and must yield as soon as the capacity shrinks.
+    fn dominant_in_flight(&self) -> usize {
+        if self.used() <= self.capacity {
+            return 0;
+        }
+
+        let mut in_flight = self.accounts.values().map(|account| account.balance.in_flight());
+        in_flight.find(|bytes| *bytes > self.total.in_flight() / 4 * 3).unwrap_or(0)
     }
 
     fn margin(&self) -> usize {
