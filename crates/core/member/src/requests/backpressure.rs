@@ -233,6 +233,10 @@ impl<C> Backpressure<C> {
         timeout_ms: u64,
         is_canceled: impl Fn(&C) -> bool,
     ) -> Vec<C> {
+        if failpoint::mutant!("stalledWritesNotReleased") {
+            return Vec::new();
+        }
+
         let mut removed = Vec::new();
         if !self.waiting.is_empty() && now_ms >= self.timed_from_ms + timeout_ms {
             self.timed_from_ms = (now_ms + SEARCH_INTERVAL_MS).saturating_sub(timeout_ms);
