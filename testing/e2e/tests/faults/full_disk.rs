@@ -181,6 +181,9 @@ async fn member_survives_full_disk_until_wal_is_exhausted() {
     let follower = (leader + 1) % 3;
 
     fixture.disks[follower].fill();
+    while !fixture.cluster.server(follower).log().contains("disk is full") {
+        fixture.load(follower, 1).await;
+    }
     fixture.load(follower, 20).await;
     fixture.assert_serves_reads_and_deletes(follower).await;
     assert_eq!(
@@ -189,7 +192,7 @@ async fn member_survives_full_disk_until_wal_is_exhausted() {
         "a follower's full disk should not change the leader"
     );
     fixture.disks[follower].clear();
-    fixture.cluster.put_with_retry(follower, "room").await;
+    assert!(fixture.cluster.server(follower).wait_for_log("has free space again", RPC_TIMEOUT));
     fixture.assert_no_lost_writes().await;
 
     fixture.disks[leader].fill();

@@ -83,7 +83,7 @@ impl EventLog {
                 warn!(
                     %wal_dir,
                     %path,
-                    "disk is full; rejecting writes that add data until space is freed"
+                    "disk is full; a leader rejects writes that add data until space is freed"
                 );
             } else {
                 info!(%wal_dir, %path, "disk has free space again; accepting writes");
