@@ -75,19 +75,3 @@ async fn data_dir_is_interchangeable_with_go() {
     }
     println!("{verified} acknowledged writes verified");
 }
-
-#[test]
-fn member_waits_until_another_process_releases_its_database() {
-    const TIMEOUT: Duration = Duration::from_secs(60);
-    let dir = TempDir::new("locked-database");
-    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
-    launch.start().stop();
-
-    let db = std::fs::File::open(launch.data_dir.join("member/snap/db")).unwrap();
-    db.lock().unwrap();
-    let server = launch.spawn();
-    assert!(server.wait_for_log("flocked by another process", TIMEOUT), "{}", server.log());
-
-    db.unlock().unwrap();
-    assert!(server.wait_for_log("ready to serve client requests", TIMEOUT), "{}", server.log());
-}

@@ -231,13 +231,18 @@ async fn crash_leftovers_do_not_prevent_start() {
 }
 
 #[tokio::test]
-async fn a_directory_in_use_is_refused() {
+async fn second_member_waits_for_a_directory_in_use() {
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
     let dir = TempDir::new("locked");
     let data = dir.join("data");
     let server = Launch::new(&oxetcd_binary(), &data).start();
-    let failure = expect_start_failure(&Launch::new(&oxetcd_binary(), &data));
-    assert_failure(&failure, "locked", 1, &["lock", "another"]);
+
+    let second = Launch::new(&oxetcd_binary(), &data).spawn();
+    assert!(second.wait_for_log("flocked by another process", TIMEOUT), "{}", second.log());
     fill(&server, 0, 1).await;
+
+    server.stop();
+    assert!(second.wait_for_log("ready to serve client requests", TIMEOUT), "{}", second.log());
 }
 
 #[tokio::test]
