@@ -72,7 +72,7 @@ fn obstacle(diagnostics: &Diagnostics, findings: &[Finding]) -> Option<&'static 
     } else if alarms.contains("CORRUPT") {
         Some("Clients cannot write, and may read corrupted data.")
     } else if alarms.contains("NOSPACE") {
-        Some("Clients can read and delete, but cannot write, because the database is full.")
+        Some("Clients can read and delete, but cannot write, because of a NOSPACE alarm.")
     } else if is_critical("disk-full") {
         Some("Clients can read, but writes may fail, because a disk is full.")
     } else if is_critical("audit") {

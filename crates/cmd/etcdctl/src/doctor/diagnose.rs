@@ -547,7 +547,7 @@ fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             }
 
             if runs_only_oxetcd(diagnostics) {
-                problem += ". The alarm clears itself below 80%";
+                problem += ". Below 80%, the alarm clears itself if oxetcd has raised it, and otherwise needs etcdctl alarm disarm";
             }
             space_remedy(diagnostics)
         };
@@ -748,7 +748,7 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
 /// Reports the faults that an oxetcd member has detected itself.
 fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Finding>) {
     if scrape.metrics.sum("oxetcd_disk_full") == Some(1.0) {
-        let problem = "its disk is full, so it rejects some or all puts";
+        let problem = "its disk is full, so it rejects puts or falls behind";
         let remedy = "free disk space, or delete unneeded keys and compact";
         findings.push(member.finding(Critical, "disk-full", problem.to_owned(), remedy));
     }
