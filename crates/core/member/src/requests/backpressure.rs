@@ -58,6 +58,9 @@ pub struct Backpressure<C> {
     sweep_len: usize,
     /// When the queue was last empty, or a write left it within the budgets.
     moved_at_ms: u64,
+    /// Like `moved_at_ms`, for the budget of entries alone. A slow flush must not release more
+    /// writes than apply can take.
+    applying_at_ms: u64,
     /// Number of writes that may still join the current batch.
     batch_budget: u64,
     /// Duration of the last WAL sync of entries, in milliseconds.
@@ -87,6 +90,7 @@ impl<C> Backpressure<C> {
             timed_from_ms: 0,
             sweep_len: SWEEP_LEN_MIN,
             moved_at_ms: 0,
+            applying_at_ms: 0,
             batch_budget: u64::MAX,
             sync_ms: 0,
             batch_entries,
@@ -194,6 +198,7 @@ impl<C> Backpressure<C> {
             if self.waiting.is_empty() {
                 self.timed_from_ms = now_ms;
                 self.moved_at_ms = now_ms;
+                self.applying_at_ms = now_ms;
                 self.sweep_len = SWEEP_LEN_MIN;
             }
             self.waiting.push(flow, Delayed { arrived_ms: now_ms, flow, bytes, call });
@@ -221,8 +226,9 @@ impl<C> Backpressure<C> {
             return false;
         }
 
-        let is_stuck = |periods| now_ms >= self.moved_at_ms + periods * STALL_MS;
-        (self.byte_budget > 0 || is_stuck(1)) && (self.entry_budget > 0 || is_stuck(2))
+        let is_flush_stuck = now_ms >= self.moved_at_ms + STALL_MS;
+        let is_apply_stuck = now_ms >= self.applying_at_ms + 2 * STALL_MS;
+        (self.byte_budget > 0 || is_flush_stuck) && (self.entry_budget > 0 || is_apply_stuck)
     }
 
     /// Removes and returns the writes that are canceled or have waited for `timeout_ms`, if a
@@ -266,6 +272,9 @@ impl<C> Backpressure<C> {
             return None;
         }
 
+        if self.entry_budget > 0 {
+            self.applying_at_ms = now_ms;
+        }
         if self.byte_budget > 0 && self.entry_budget > 0 {
             self.moved_at_ms = now_ms;
         }
@@ -491,6 +500,20 @@ mod tests {
         assert!(queue.sweep(TIMEOUT_MS - 1, TIMEOUT_MS, |_| false).is_empty());
         assert_eq!(queue.sweep(TIMEOUT_MS, TIMEOUT_MS, |_| false), [0, 0]);
         assert_eq!(queue.sweep(TIMEOUT_MS + 3000, TIMEOUT_MS, |_| false), [3000, 3000]);
+    }
+
+    #[test]
+    fn long_flush_releases_writes_only_at_the_rate_of_apply() {
+        let mut queue = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
+        queue.update_flush_backlog(FULL, FULL);
+        for write in 0..100 {
+            queue.admit(0, Flow::default(), 8, write);
+        }
+
+        for now_ms in (1..5).map(|seconds| seconds * STALL_MS) {
+            queue.update_apply_backlog(UNAPPLIED_MAX - 10);
+            assert_eq!(std::iter::from_fn(|| queue.pop_ready(now_ms)).count(), 10);
+        }
     }
 
     #[test]
