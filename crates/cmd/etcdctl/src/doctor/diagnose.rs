@@ -1856,7 +1856,7 @@ mod tests {
                 let stalls = [2, 3].map(|id| stalled(id, "wal")).concat();
                 export(d, 0, &(stalls + "oxetcd_server_stalled{cause=\"quorum\"} 1"));
             }),
-            ("the database is full", |d| raise(d, "memberID:1 alarm:NOSPACE")),
+            ("a NOSPACE alarm", |d| raise(d, "memberID:1 alarm:NOSPACE")),
             ("corrupted data", |d| raise(d, "alarm:CORRUPT")),
             ("cannot read or write.", |d| lose_leader(&mut d.members)),
             ("from this host", |d| d.members.fill(Member { is_listed: true, ..Member::default() })),
