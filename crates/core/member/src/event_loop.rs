@@ -345,7 +345,8 @@ impl<T: Responder> Member<T> {
         }
         self.start_log_reads();
 
-        self.forwarder.poll(self.now_ms, self.raft.leader(), &mut self.out.outputs);
+        let capacity = self.config.tuning.max_forwards;
+        self.forwarder.poll(self.now_ms, self.raft.leader(), capacity, &mut self.out.outputs);
         Ok(())
     }
 

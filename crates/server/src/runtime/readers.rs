@@ -31,9 +31,6 @@ use store::{Applied, Kind, Prefetch, YieldHook};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-/// Bytes of the memory limit for each read that may be queued for a reader pool. An open call
-/// reserves more than that, so in practice the limit only stops floods of canceled calls.
-const BYTES_PER_QUEUED_READ: usize = 8 << 10;
 /// Threads that read and hash database snapshots for clients.
 const SNAPSHOT_THREADS: usize = 2;
 /// Threads for the short reads that writes, watch hubs and followers need. They mostly wait, so
@@ -161,7 +158,7 @@ pub struct Readers {
 impl Readers {
     /// Creates the pools. Their threads start on demand.
     pub fn new(parallelism: Parallelism, shared: &Arc<Shared>) -> Readers {
-        let limit = shared.memory.plan().limit / BYTES_PER_QUEUED_READ;
+        let limit = shared.memory.plan().queued_requests();
         let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(2 * limit)));
         let pool = |name, max_threads| {
             Arc::new(Pool {

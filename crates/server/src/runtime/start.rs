@@ -42,9 +42,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 use tracing::{info, warn};
 
-/// Maximum number of requests queued for the core thread. Further requests fail with
-/// `too many requests`.
-const INBOX_MAX: usize = 65_536;
+/// Capacity of the core thread's queue under a small memory limit. It also holds the messages of
+/// peers, which reserve less memory than a client's call.
+const INBOX_MIN: usize = 65_536;
 /// Default time between backend flushes, as in Go etcd. The WAL keeps a change durable until then,
 /// but some tools restore from a copy of the backend alone.
 const FLUSH_INTERVAL_MS: u64 = 100;
@@ -194,7 +194,7 @@ fn serve(
     let shared = shared_state(config, lifecycle, &credentials, &member, clock, parallelism.cpus)?;
     let shared = Arc::new(Shared { tenant_limits, audit, pending_io, ..shared });
     *running.lock() = Some(shared.clone());
-    let (inbox, messages) = queue(INBOX_MAX);
+    let (inbox, messages) = queue(config.memory_plan().queued_requests().max(INBOX_MIN));
     let (jobs, job_queue) = bounded(2);
     let (feed, streams, hub_queues) = hub::channels(parallelism.watch_hubs);
     let stop_threads =

@@ -74,6 +74,12 @@ impl MemoryPlan {
         (self.queue() / 4).min(32 * MIB)
     }
 
+    /// Returns the number of requests that may wait in one queue. An open call reserves more than
+    /// 8 KiB, so this only stops floods of canceled calls.
+    pub fn queued_requests(self) -> usize {
+        self.limit / (8 << 10)
+    }
+
     /// Returns the bounds on what one request may use.
     pub fn request_limits(self) -> store::MemoryLimits {
         store::MemoryLimits { response: self.target() / 2, state: self.target() }
@@ -95,6 +101,7 @@ impl Config {
     pub fn fit_memory(&mut self, plan: MemoryPlan) {
         self.flush_bytes = plan.flush();
         self.max_unwritten_bytes = plan.unwritten();
+        self.tuning.max_forwards = plan.queued_requests();
         self.tuning.max_index_bytes = plan.index();
         self.tuning.max_log_bytes = plan.unwritten() / 2;
         self.tuning.snapshot_bytes = (2 * plan.unwritten()).min(256 * MIB) as u64;

@@ -8,10 +8,6 @@ use api::MemberId;
 use std::collections::{BTreeMap, VecDeque};
 use store::Applied;
 
-/// Maximum number of requests that are being forwarded; more fail with `too many requests`. It
-/// equals the capacity of the runtime's inbox, so that a follower accepts every burst of keepalives
-/// that the leader would accept.
-const WAITING_MAX: usize = 65_536;
 /// Delay between two attempts to forward the same request.
 const RETRY_INTERVAL_MS: u64 = 50;
 /// Timeout of one attempt to forward a request to the leader. It is well below the request timeout,
@@ -78,8 +74,8 @@ impl<T> Forwarder<T> {
     }
 
     /// Emits an `Output::Forward` for each waiting request that can be sent to `leader` now.
-    /// `leader` is 0 if no leader is known.
-    pub fn poll(&mut self, now_ms: u64, leader: MemberId, out: &mut Vec<Output<T>>)
+    /// `leader` is 0 if no leader is known. Requests beyond `capacity` fail.
+    pub fn poll(&mut self, now_ms: u64, leader: MemberId, capacity: usize, out: &mut Vec<Output<T>>)
     where
         T: Responder,
     {
@@ -100,7 +96,7 @@ impl<T> Forwarder<T> {
             // Never forward a forwarded request, because two members could pass it back and forth.
             let error = if forward.responder.is_forwarded() {
                 api::Error::NotLeader
-            } else if self.ready.len() + self.backoff.len() + self.inflight.len() >= WAITING_MAX {
+            } else if self.ready.len() + self.backoff.len() + self.inflight.len() >= capacity {
                 api::Error::RequestTooManyRequests
             } else {
                 self.ready.push_back(forward);
