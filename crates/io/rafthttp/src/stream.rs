@@ -309,3 +309,26 @@ impl Drop for Outgoing {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_that_missed_its_heartbeats_takes_no_message_until_it_reconnects() {
+        let writer = Writer::default();
+        let is_queued = || matches!(writer.try_enqueue(Message::default()), EnqueueResult::Queued);
+
+        let (generation, _queue) = writer.attach();
+        assert!(writer.set_idle_since(generation, Some(Instant::now())));
+        tokio::time::advance(HEARTBEAT).await;
+        assert!(is_queued());
+
+        tokio::time::advance(IO_TIMEOUT).await;
+        assert!(!is_queued());
+        assert!(!writer.set_idle_since(generation, None), "a late write must end the stream");
+
+        let (_, _queue) = writer.attach();
+        assert!(is_queued());
+    }
+}

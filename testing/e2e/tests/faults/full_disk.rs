@@ -18,6 +18,7 @@ use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
+use prost::Message as _;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -209,6 +210,33 @@ async fn member_survives_full_disk_until_wal_is_exhausted() {
 
     fixture.load(next, PUTS_TO_EXHAUST_WAL).await;
     fixture.assert_exits_and_recovers(leader).await;
+}
+
+#[tokio::test]
+async fn follower_that_is_left_behind_ends_its_watches_until_it_has_space() {
+    oxetcd_e2e::long_test!();
+    let Some(mut fixture) = Fixture::new(&oxetcd_binary()) else { return };
+    let leader = fixture.cluster.leader().await;
+    let follower = (leader + 1) % 3;
+
+    let client = Wire::connect(&fixture.cluster.url(follower)).await;
+    let create = pb::WatchCreateRequest { key: "idle".into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    let first = pb::WatchRequest { request_union }.encode_to_vec();
+    let mut watch = client.stream(request::WATCH, first.into(), &[]);
+    assert!(watch.next::<pb::WatchResponse>().await.unwrap().unwrap().created);
+
+    // A new member's WAL has little preallocated space, so the follower soon drops entries.
+    fixture.disks[follower].fill();
+    let ended = tokio::select! {
+        ended = watch.next::<pb::WatchResponse>() => ended,
+        () = fixture.load(leader, PUTS_TO_EXHAUST_WAL) => panic!("{}", fixture.cluster.logs()),
+    };
+    let status = ended.expect_err("the watch would stay silent on a member that is behind");
+    assert!(!fixture.cluster.server(follower).log().contains("\"fatal\""), "{status}");
+
+    fixture.disks[follower].clear();
+    fixture.assert_no_lost_writes().await;
 }
 
 #[tokio::test]
