@@ -14,7 +14,8 @@ type Settings = Vec<(String, String)>;
 /// Returns the settings of `profile` in `file`, or else in the default file under `home`.
 ///
 /// # Errors
-/// The file is unreadable or invalid, or lacks the profile. No message quotes its contents.
+/// The file is unreadable or invalid, or lacks the profile or its keys. No message
+/// quotes its contents.
 pub fn load(file: Option<PathBuf>, home: &Path, profile: &str) -> Result<Settings, String> {
     let is_default_file = file.is_none();
     let path = file.unwrap_or_else(|| home.join(".aws/credentials"));
@@ -27,11 +28,26 @@ pub fn load(file: Option<PathBuf>, home: &Path, profile: &str) -> Result<Setting
     };
     let text = crate::utf8(&bytes).map_err(|e| failed(e.to_string()))?;
 
-    match parse(text, profile).map_err(failed)? {
-        Some(settings) => Ok(settings),
-        None if profile == DEFAULT => Ok(Settings::new()),
-        None => Err(failed(format!("found no profile [{profile}]; correct or unset AWS_PROFILE"))),
+    let settings = match parse(text, profile).map_err(failed)? {
+        Some(settings) => settings,
+        None if profile == DEFAULT => Settings::new(),
+        None => {
+            let problem = format!("found no profile [{profile}]; correct or unset AWS_PROFILE");
+            return Err(failed(problem));
+        }
+    };
+
+    let has = |prefix: &str| settings.iter().any(|(key, _)| key.starts_with(prefix));
+    let names_identity =
+        profile != DEFAULT || ["role_arn", "credential_", "sso_"].map(has).contains(&true);
+    if names_identity && !has("aws_access_key_id") {
+        return Err(failed(format!(
+            "the profile [{profile}] has no aws_access_key_id, and its other sources of credentials \
+             are not supported; to use the machine's role, unset AWS_PROFILE and set \
+             AWS_SHARED_CREDENTIALS_FILE=/dev/null"
+        )));
     }
+    Ok(settings)
 }
 
 /// Returns the settings of `profile`, or `None` if `text` has no such section.
@@ -91,7 +107,8 @@ mod tests {
             "; comment\n\n[ prod ]#comment\n  KEY: a#b=\n",
             "\u{feff}[prod]\r\nkey=a#b=\r\n",
         ] {
-            let expected = vec![("key".to_owned(), "a#b=".to_owned())];
+            let expected = vec![("aws_access_key_id".to_owned(), "a#b=".to_owned())];
+            let text = text.replace("key", "aws_access_key_id").replace("KEY", "AWS_ACCESS_KEY_ID");
             assert_eq!(load_bytes(text.as_bytes(), "prod"), Ok(expected), "{text:?}");
         }
     }
@@ -100,6 +117,8 @@ mod tests {
     fn mistakes_are_errors_that_quote_no_secret() {
         for (bytes, profile, cause) in [
             (&b"[prod]\nkey=secret"[..], "prdo", "found no profile [prdo]"),
+            (b"[prod]\nregion=secret", "prod", "has no aws_access_key_id"),
+            (b"[default]\nrole_arn=secret", DEFAULT, "has no aws_access_key_id"),
             (b"# caf\xe9\n[default]\nkey=secret", DEFAULT, "save it as UTF-8"),
             (b"[\0d\0", DEFAULT, "save it as UTF-8"),
             (b"[default\nkey=secret", DEFAULT, "line 1 "),
@@ -118,7 +137,6 @@ mod tests {
 
         assert_eq!(load(None, home, DEFAULT), Ok(Vec::new()));
         assert_eq!(load_bytes(b"[prod]\nkey=secret", DEFAULT), Ok(Vec::new()));
-        assert_eq!(load_bytes(b"[prod]\n", "prod"), Ok(Vec::new()));
 
         assert!(load(None, home, "prod").is_err());
         assert!(load(Some(home.join("missing")), home, DEFAULT).is_err());

@@ -11,7 +11,9 @@
 //! All functions block.
 
 mod aws_profile;
+mod http;
 pub mod keys;
+mod local;
 mod provider;
 pub mod repository;
 pub mod upload;

@@ -1,13 +1,13 @@
 //! Connects to an object store, and keeps credentials out of its error messages.
 
 use crate::aws_profile;
+use crate::http::Connector;
 use archive::{Error, names};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
-use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
-use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{ObjectStore, RetryConfig};
 use std::env::{var, var_os};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use url::Url;
 /// Number of times that a failed request is repeated. The uploader has its own retries, and must
 /// report an outage promptly.
 const MAX_RETRIES: usize = 4;
-/// Time after which a request is no longer repeated. One attempt times out after 30 s.
+/// Time after which a request is no longer repeated. One attempt times out after 30 s without
+/// progress.
 const RETRY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(45);
 
 /// Explains a backup URL that names a file, which is most likely a database snapshot.
@@ -65,11 +66,15 @@ pub fn connect(url: &Url) -> object_store::Result<Arc<dyn ObjectStore>> {
         "s3" => {
             let builder = AmazonS3Builder::from_env().with_http_connector(Connector);
             let builder = with_checksums(with_aws_profile(builder)?).with_allow_http(true);
+
+            // Not every S3 server deletes in bulk, and single deletions are free.
+            let builder = builder.with_disable_bulk_delete(true);
             Arc::new(builder.with_bucket_name(bucket).with_retry(retry).build()?)
         }
         "gs" => {
             let builder = GoogleCloudStorageBuilder::from_env().with_http_connector(Connector);
-            Arc::new(builder.with_bucket_name(bucket).with_retry(retry).build()?)
+            let built = builder.with_bucket_name(bucket).with_retry(retry).build();
+            Arc::new(built.map_err(explain_google_credentials)?)
         }
         "az" => {
             let builder = MicrosoftAzureBuilder::from_env()
@@ -81,20 +86,16 @@ pub fn connect(url: &Url) -> object_store::Result<Arc<dyn ObjectStore>> {
     })
 }
 
-/// Falls back to Mozilla's CAs on a system without any, such as our container image.
-#[derive(Debug)]
-struct Connector;
-
-impl HttpConnector for Connector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        ReqwestConnector::default().connect(options).or_else(|_| {
-            let mut options = options.clone();
-            for der in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
-                options = options.with_root_certificate(Certificate::from_der(der)?);
-            }
-            ReqwestConnector::default().connect(&options)
-        })
+/// Replaces the parser's error for a type of credentials file that `object_store` does not know.
+fn explain_google_credentials(error: object_store::Error) -> object_store::Error {
+    if !error.to_string().contains("unknown variant") {
+        return error;
     }
+
+    let cause = "credentials files for workload identity federation or impersonation are not \
+                 supported; use a service account key, or the service account of the instance or \
+                 the GKE pod";
+    object_store::Error::Generic { store: "GCS", source: cause.into() }
 }
 
 /// Sends a checksum with each upload, which a bucket with Object Lock requires. As in AWS's SDKs,

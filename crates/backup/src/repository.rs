@@ -1,7 +1,7 @@
 //! Blocking access to the objects under a backup URL.
 
-use crate::{Volume, provider};
-use archive::{Contents, Error, ObjectStore, names};
+use crate::{Volume, local, provider};
+use archive::{Contents, Error, ObjectStore};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::ObjectStoreExt as _;
@@ -27,8 +27,6 @@ const UPLOAD_CONCURRENCY: usize = 2;
 const DOWNLOAD_CONCURRENCY: usize = 32;
 /// Bytes of download requests in flight. More would make requests time out on a slow link.
 const DOWNLOAD_BYTES: u64 = 4 * PART_BYTES;
-/// Time without a write after which a partial file in a `file://` store counts as abandoned.
-const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 /// Time allowed for removing the parts of a canceled upload.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks for cancellation.
@@ -122,7 +120,7 @@ impl Repository {
 
     /// Fails if a request would reach the disk underneath an unmounted volume.
     fn check_volume(&self) -> Result<(), Error> {
-        self.local_directory("").map_or(Ok(()), |directory| self.volume.check(&directory))
+        self.local_root().map_or(Ok(()), |directory| self.volume.check(&directory))
     }
 
     /// Makes all requests fail.
@@ -204,45 +202,30 @@ impl Repository {
         Error::Store(format!("cannot {action} {}: {cause}; {remedy}", self.url()))
     }
 
-    /// Returns the top-level directory of the object at `path`, if this is a `file://` store.
-    fn local_directory(&self, path: &str) -> Option<PathBuf> {
-        if self.url.scheme() != "file" {
-            return None;
-        }
-        Some(self.url.to_file_path().ok()?.join(path.split('/').next()?))
+    /// Returns the directory of a `file://` store.
+    fn local_root(&self) -> Option<PathBuf> {
+        if self.url.scheme() == "file" { self.url.to_file_path().ok() } else { None }
     }
 
-    /// Returns the local directories of the timelines that have one of `paths` in one of the
-    /// subdirectories `kinds`.
-    fn local_timelines(&self, paths: &[String], kinds: &[&str]) -> BTreeSet<PathBuf> {
-        let has_kind = |path: &&String| path.split('/').nth(1).is_some_and(|k| kinds.contains(&k));
-        paths.iter().filter(has_kind).filter_map(|path| self.local_directory(path)).collect()
-    }
+    /// Returns the entries after `after` in a `directory` of the `file://` store at `root`.
+    fn list_local(
+        &self,
+        root: &std::path::Path,
+        directory: &str,
+        after: &str,
+    ) -> Result<Vec<(String, std::fs::Metadata)>, Error> {
+        let path = root.join(directory);
+        let after = after.to_owned();
+        let listing = self.runtime().spawn_blocking(move || local::entries(&path, &after));
 
-    /// Removes from a timeline's `directory` the partial files that a killed uploader has left.
-    fn remove_partial_files(directory: &std::path::Path) {
-        for kind in [names::SNAPSHOTS, names::CHANGES, names::MARKS] {
-            for file in directory.join(kind).read_dir().into_iter().flatten().flatten() {
-                let age = || file.metadata().ok()?.modified().ok()?.elapsed().ok();
-                let is_partial = file.file_name().to_string_lossy().contains('#');
-                if is_partial && age() > Some(ABANDONED_AFTER) {
-                    let _ = std::fs::remove_file(file.path());
-                }
-            }
+        match self.wait(listing)?.map_err(|_| Error::Canceled)? {
+            Err(_) if root.is_file() => Err(self.is_a_file()),
+            listed => listed.map_err(|e| self.failed("list", &e)),
         }
     }
 
-    /// Removes a timeline's `directory` if it has no files.
-    fn remove_if_empty(directory: &std::path::Path) {
-        // A timeline that still has a snapshot may be receiving uploads.
-        if std::fs::remove_dir(directory.join(names::SNAPSHOTS)).is_ok()
-            || !directory.join(names::SNAPSHOTS).exists()
-        {
-            for empty in [directory.join(names::CHANGES), directory.join(names::MARKS)] {
-                let _ = std::fs::remove_dir(empty);
-            }
-            let _ = std::fs::remove_dir(directory);
-        }
+    fn is_a_file(&self) -> Error {
+        Error::Config(format!("{}: {}", self.url(), provider::IS_A_FILE))
     }
 }
 
@@ -251,19 +234,29 @@ impl ObjectStore for Repository {
         self.url.as_str().trim_end_matches('/')
     }
 
-    fn directories(&self) -> Result<Vec<String>, Error> {
-        self.check_volume()?;
+    fn is_metered(&self) -> bool {
+        self.url.scheme() != "file"
+    }
 
-        let listed = self.wait(self.client().list_with_delimiter(Some(&self.root)))?;
+    fn directories(&self, parent: &str) -> Result<Vec<String>, Error> {
+        self.check_volume()?;
+        if let Some(root) = self.local_root() {
+            let entries = self.list_local(&root, parent, "")?.into_iter();
+            return Ok(entries.filter(|(_, entry)| entry.is_dir()).map(|(name, _)| name).collect());
+        }
+
+        let prefix = if parent.is_empty() { self.root.clone() } else { self.path(parent) };
+        let listed = self.wait(self.client().list_with_delimiter(Some(&prefix)))?;
         let directories = listed.map_err(|e| self.failed("list", &e))?.common_prefixes;
 
         // A file lists like an empty directory. Some stores keep an empty object for a directory.
         if directories.is_empty()
+            && parent.is_empty()
             && self.root.filename().is_some()
             && let Ok(object) = self.wait(self.client().head(&self.root))?
             && object.size > 0
         {
-            return Err(Error::Config(format!("{}: {}", self.url(), provider::IS_A_FILE)));
+            return Err(self.is_a_file());
         }
 
         Ok(directories.iter().filter_map(|dir| Some(dir.filename()?.to_owned())).collect())
@@ -271,6 +264,11 @@ impl ObjectStore for Repository {
 
     fn list(&self, directory: &str, after: &str) -> Result<Vec<(String, u64)>, Error> {
         self.check_volume()?;
+        if let Some(root) = self.local_root() {
+            let entries = self.list_local(&root, directory, after)?.into_iter();
+            let files = entries.filter(|(_, entry)| !entry.is_dir());
+            return Ok(files.map(|(name, file)| (name, file.len())).collect());
+        }
 
         let prefix = self.path(directory);
         let client = self.client();
@@ -297,9 +295,10 @@ impl ObjectStore for Repository {
     fn put(&self, path: &str, size_hint: u64, contents: Contents<'_>) -> Result<u64, Error> {
         self.check_volume()?;
 
-        if let Some(directory) = self.local_directory(path) {
+        if let Some((root, (top, _))) = self.local_root().zip(path.split_once('/')) {
             // A backup holds all secrets, so protect it like a data directory.
-            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+            let created =
+                std::fs::DirBuilder::new().recursive(true).mode(0o700).create(root.join(top));
             created.map_err(|e| self.failed("upload to", &e))?;
         }
 
@@ -352,14 +351,11 @@ impl ObjectStore for Repository {
             return Err(self.failed("delete from", &e));
         }
 
-        // Marks are deleted too often to read the directories each time.
-        for directory in self.local_timelines(&paths, &[names::SNAPSHOTS, names::CHANGES]) {
-            Repository::remove_partial_files(&directory);
-        }
-
-        let all_kinds = [names::SNAPSHOTS, names::CHANGES, names::MARKS];
-        for directory in self.local_timelines(&paths, &all_kinds) {
-            Repository::remove_if_empty(&directory);
+        if let Some(root) = self.local_root() {
+            let directories = paths.iter().filter_map(|path| Some(path.rsplit_once('/')?.0));
+            for directory in BTreeSet::from_iter(directories) {
+                local::tidy(&root, directory);
+            }
         }
         Ok(())
     }
@@ -418,7 +414,7 @@ impl Write for Upload<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.buffer.len() == self.part_bytes {
             self.repository
-                .wait(self.send_part(UPLOAD_CONCURRENCY))
+                .wait_for_transfer(self.send_part(UPLOAD_CONCURRENCY))
                 .map_err(io::Error::other)??;
         }
         let len = bytes.len().min(self.part_bytes - self.buffer.len());
@@ -501,18 +497,9 @@ impl Drop for Download<'_> {
 mod tests {
     use super::*;
 
-    const SNAPSHOT: &str = "timeline/snapshots/1-snapshot.zst";
-    const MARK: &str = "timeline/marks/1-mark";
+    use archive::names;
 
-    /// Returns a `file://` store in `directory` with a snapshot and a mark.
-    fn idle_timeline(directory: &std::path::Path) -> Repository {
-        let repository = Repository::open(&format!("file://{}", directory.display())).unwrap();
-
-        for path in [SNAPSHOT, MARK] {
-            repository.put(path, 0, &mut |_| Ok(())).unwrap();
-        }
-        repository
-    }
+    const MARK: &str = "control/1-mark";
 
     #[test]
     fn unmounted_volume_fails_until_it_returns() {
@@ -530,50 +517,11 @@ mod tests {
         let saved = Volume::new(running.volume.mount_point());
         let restarted = Repository::open(&url).unwrap().with_volume(saved);
         for repository in [&running, &restarted] {
-            assert!(repository.directories().is_err());
+            assert!(repository.directories("").is_err());
             assert!(repository.put(MARK, 0, &mut |_| Ok(())).is_err());
         }
 
         mount();
         running.list(names::CONTROL, "").unwrap();
-    }
-
-    #[test]
-    fn timeline_directory_goes_with_its_last_mark() {
-        let directory = tempfile::tempdir().unwrap();
-        let repository = idle_timeline(directory.path());
-
-        repository.delete(vec![SNAPSHOT.into()]).unwrap();
-        assert_eq!(repository.directories().unwrap(), ["timeline"]);
-
-        repository.delete(vec![MARK.into()]).unwrap();
-        assert!(repository.directories().unwrap().is_empty());
-    }
-
-    #[test]
-    fn only_abandoned_partial_files_go_with_a_snapshot() {
-        let directory = tempfile::tempdir().unwrap();
-        let repository = idle_timeline(directory.path());
-
-        let recent = directory.path().join(format!("{SNAPSHOT}#1"));
-        let abandoned = directory.path().join(format!("{SNAPSHOT}#2"));
-        std::fs::File::create(&recent).unwrap();
-        let long_ago = std::time::SystemTime::now() - 2 * ABANDONED_AFTER;
-        std::fs::File::create(&abandoned).unwrap().set_modified(long_ago).unwrap();
-
-        repository.delete(vec![SNAPSHOT.into()]).unwrap();
-
-        assert!(recent.exists());
-        assert!(!abandoned.exists());
-    }
-
-    #[test]
-    fn timeline_with_a_snapshot_keeps_its_directories() {
-        let directory = tempfile::tempdir().unwrap();
-        let repository = idle_timeline(directory.path());
-
-        repository.delete(vec![MARK.into()]).unwrap();
-
-        assert!(directory.path().join("timeline").join(names::MARKS).exists());
     }
 }

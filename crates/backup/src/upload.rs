@@ -6,7 +6,7 @@ use api::{ClusterId, Term};
 use archive::format::WriteKeys;
 use archive::upload::{Config, Notice, Outcome, Source, Status, Task, TaskKind};
 use archive::upload::{Uploader, Worker};
-use archive::{Error, Now, Timeline};
+use archive::{Error, Now};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -29,6 +29,7 @@ pub struct Settings {
     pub retention: Duration,
     pub buffer_bytes: u64,
     pub keys: WriteKeys,
+    pub may_follow_encrypted: bool,
 }
 
 impl Settings {
@@ -87,8 +88,6 @@ pub struct Origin {
     pub cluster_id: ClusterId,
     /// The state before the first delta.
     pub base: Point,
-    /// See [`Uploader::new`].
-    pub proven: Option<Timeline>,
 }
 
 /// The arguments of one call of [`Uploader::record_applied`].
@@ -127,6 +126,7 @@ impl Service {
             cluster_id: origin.cluster_id,
             nonce: crate::random()? as u32,
             key_id: settings.keys.id(),
+            may_follow_encrypted: settings.may_follow_encrypted,
             interval_ms: millis(settings.interval),
             snapshot_interval_ms: millis(settings.snapshot_interval),
             check_interval_ms: millis(settings.check_interval),
@@ -134,7 +134,7 @@ impl Service {
             buffer_bytes: usize::try_from(settings.buffer_bytes).unwrap_or(usize::MAX),
         };
         let buffer_bytes = config.buffer_bytes;
-        let uploader = Uploader::new(config, origin.base, origin.proven);
+        let uploader = Uploader::new(config, origin.base);
         let shared = Arc::new(Shared { repository, keys: settings.keys, host: Box::new(host) });
 
         let driver = Driver { uploader, buffer_bytes, shared: shared.clone() };

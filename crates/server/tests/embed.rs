@@ -231,15 +231,12 @@ fn failed_member_does_not_flush_its_backup() {
         let builder = Builder::temporary().flag("backup-url", url).flag("backup-interval", "1h");
         let server = ready(builder.flag("snapshot-count", 200)).await?;
 
-        let objects = |kind| {
-            let timelines = dir.path().read_dir().unwrap().flatten();
-            timelines.flat_map(|timeline| timeline.path().join(kind).read_dir()).flatten().count()
-        };
+        let entries = |path: std::path::PathBuf| path.read_dir().into_iter().flatten().flatten();
 
         // One change file follows the snapshot at once, unless that has all changes. The next one
         // waits for the interval.
         let client = server.client();
-        while objects("snapshots") == 0 {
+        while entries(dir.path().join("snapshots")).count() == 0 {
             client.put("k", "v").await?;
         }
 
@@ -247,7 +244,8 @@ fn failed_member_does_not_flush_its_backup() {
         while client.put("k", "v").await.is_ok() {}
         server.stopped().await;
 
-        assert!(objects("changes") <= 1);
+        let timelines = entries(dir.path().join("changes"));
+        assert!(timelines.flat_map(|timeline| entries(timeline.path())).count() <= 1);
         Ok(())
     });
 }

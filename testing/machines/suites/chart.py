@@ -4,7 +4,6 @@ import json
 import os
 import re
 import signal
-import time
 import urllib.request
 from contextlib import suppress
 from pathlib import Path
@@ -85,7 +84,9 @@ def test_empty_dir_loses_all_pods(release):
     release.upgrade("--set persistence.enabled=true", error="cannot change")
 
     verify = with_own_backup(release, release.documented("backup verify"))
-    list_backup = verify.replace("verify", "list")
+
+    def count_superseded():
+        return release.run(verify.replace("verify", "list")).stdout.count("superseded")
 
     with release.writer() as writer:
         first = release.voters(3)
@@ -96,17 +97,14 @@ def test_empty_dir_loses_all_pods(release):
 
         with writer.step("loss of all pods", OUTAGE, loss_window=BACKUP_WINDOW_SECONDS):
             kill_pods(release, *ALL_PODS)
-            killed = time.monotonic()
             release.wait_for_rollout()
 
-        # Nothing that the restored cluster has acknowledged is in the backup yet.
-        wait_until("a new timeline", lambda: "pending" in release.run(list_backup).stdout)
-        since_first_loss = time.monotonic() - killed
-        with writer.step("second loss of all pods", OUTAGE, loss_window=since_first_loss):
+        wait_until("the new backup", lambda: count_superseded() == 1)
+        with writer.step("second loss of all pods", OUTAGE, loss_window=BACKUP_WINDOW_SECONDS):
             kill_pods(release, *ALL_PODS)
             release.wait_for_rollout()
 
-        wait_until("the new backup", lambda: "superseded" in release.run(list_backup).stdout)
+        wait_until("the next backup", lambda: count_superseded() == 2)
         release.run(verify)
         release.voters(3)
 

@@ -63,6 +63,10 @@ fn data(release: &Release) -> Result<Tree> {
     ] {
         release.copy(&mut tree, from, to)?;
     }
+    for unit in ["etcd-backup-verify.service", "etcd-backup-verify.timer"] {
+        let to = format!("usr/lib/systemd/system/{unit}");
+        release.copy(&mut tree, &format!("contrib/systemd/{unit}"), &to)?;
+    }
     manuals(release, &mut tree)?;
     Ok(tree)
 }

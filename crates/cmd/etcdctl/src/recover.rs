@@ -279,7 +279,8 @@ fn describe_rejoin(view: &Assessment) -> String {
     )
 }
 
-fn confirm(word: &str) -> Result<(), Exit> {
+/// Asks the operator to type `word`.
+pub(crate) fn confirm(word: &str) -> Result<(), Exit> {
     eprint_line(format!("Type \"{word}\" to continue:"));
     let mut answer = String::new();
     let _ = std::io::stdin().read_line(&mut answer);

@@ -1,17 +1,25 @@
-//! What the names of a timeline's objects say about the states that can be restored.
+//! What the names of the objects of one raft log say about the states that can be restored.
 
-use crate::TimeRange;
+use crate::{State, TimeRange};
 use api::ClusterId;
 use std::collections::{BTreeMap, BTreeSet};
-use store::capture::Point;
 
-/// A directory of objects that one running cluster has written. Later timelines sort last.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The objects that were uploaded in one raft term of one history.
+///
+/// Members derive it from their log, so they agree on it without asking each other. A copy of a
+/// cluster gets its own, because it begins with an election.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timeline {
-    /// One more than the highest number that the store had when the timeline was claimed.
-    pub number: u32,
+    /// Whether release 0.1.0 wrote it. It then lasts for many terms, `number` counts the timelines,
+    /// and `hash` is random.
+    pub is_legacy: bool,
+    /// The term.
+    pub number: u64,
     pub cluster_id: ClusterId,
-    pub nonce: u32,
+    /// See [`member::TermSpan::hash`].
+    pub hash: u32,
+    /// 0, unless the writer has found objects in its own log that contradict its data.
+    pub fork: u32,
 }
 
 impl Timeline {
@@ -22,37 +30,37 @@ impl Timeline {
 }
 
 /// The state that a change file continues.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Link {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Parent {
     pub position: u64,
-    /// See [`Point::fingerprint`].
-    pub fingerprint: u64,
+    /// See [`State::check`].
+    pub check: u64,
 }
 
-impl Link {
-    /// Returns the link to `point`.
-    pub fn to(point: Point) -> Link {
-        Link { position: point.position, fingerprint: point.fingerprint }
+impl Parent {
+    /// Returns the reference to `state`.
+    pub fn of(state: State) -> Parent {
+        Parent { position: state.position, check: state.check() }
     }
 }
 
 /// What an object holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// A whole database.
     Snapshot,
     /// The changes after this parent.
-    Changes(Link),
+    Changes(Parent),
     /// Nothing. Its name says how far the backup had come, so that a restore notices if the newest
     /// objects are lost, and knows until when an idle cluster was unchanged.
     Mark,
 }
 
 /// An object of a timeline. Objects sort by the position at which they end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Object {
     /// The state that the object leads to.
-    pub end: Point,
+    pub end: State,
     pub timeline: Timeline,
     /// For a change file, the range that contains the times of all its changes. For the other
     /// kinds, the changes up to `end` were made before the range's end, and all later changes after
@@ -62,9 +70,6 @@ pub struct Object {
     /// For how many milliseconds uploaders had been running at this URL. See
     /// [`Retention`](crate::upload::Retention).
     pub uptime_ms: u64,
-    /// The hash that identifies the term of `end`, or 0 if it is unknown. If that term has had no
-    /// request yet, it is the hash of the last one that had. See [`member::History::term_hash`].
-    pub term_hash: u32,
     /// Identifies the keys that the object was encrypted and authenticated with, or 0 for none.
     pub key_id: u32,
     pub is_encrypted: bool,
@@ -117,9 +122,8 @@ impl Plan {
     }
 }
 
-/// The objects of one history: those of a timeline, and possibly of the timelines that it
-/// continues.
-#[derive(Clone, Debug, Default)]
+/// Objects of one raft log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Catalog {
     pub objects: BTreeSet<Object>,
 }
@@ -146,11 +150,11 @@ impl Catalog {
     }
 
     /// Returns the change files that continue from `position` without a gap, in replay order.
-    fn chain(&self, mut position: u64) -> Vec<Object> {
+    fn chain(&self, mut position: u64, accepts_legacy: bool) -> Vec<Object> {
         // Files are sorted by their end, so one pass suffices: a later file that bridges the gap
         // before a skipped file also covers the skipped file.
         let mut chain = Vec::new();
-        for object in &self.objects {
+        for object in self.objects.iter().filter(|o| accepts_legacy || !o.timeline.is_legacy) {
             let Some(start) = object.start() else { continue };
             if start <= position && position < object.end.position {
                 position = object.end.position;
@@ -160,9 +164,15 @@ impl Catalog {
         chain
     }
 
+    /// Returns the change files that continue `snapshot`. Those of release 0.1.0 have no digests,
+    /// so they cannot be shown to fit a later release's snapshot.
+    fn chain_from(&self, snapshot: &Object) -> Vec<Object> {
+        self.chain(snapshot.end.position, snapshot.timeline.is_legacy)
+    }
+
     /// Returns the position up to which change files continue from `position` without a gap.
     pub(crate) fn covered_from(&self, position: u64) -> u64 {
-        self.chain(position).last().map_or(position, |object| object.end.position)
+        self.chain(position, true).last().map_or(position, |object| object.end.position)
     }
 
     /// Returns the first position after `position` at which a change file starts.
@@ -173,7 +183,7 @@ impl Catalog {
 
     /// Returns the first position from `start` on for which two names show different states.
     pub(crate) fn fork_from(&self, start: u64) -> Option<u64> {
-        let mut fingerprints = BTreeMap::new();
+        let mut checks = BTreeMap::new();
         let mut forks = Vec::new();
 
         for object in self.objects.iter().filter(|object| object.end.position >= start) {
@@ -181,11 +191,10 @@ impl Catalog {
                 Kind::Changes(parent) => Some(parent),
                 Kind::Snapshot | Kind::Mark => None,
             };
-            for Link { position, fingerprint } in parent.into_iter().chain([Link::to(object.end)]) {
-                let is_comparable = position >= start && fingerprint != 0;
-                if is_comparable
-                    && *fingerprints.entry(position).or_insert(fingerprint) != fingerprint
-                {
+            for Parent { position, check } in parent.into_iter().chain([Parent::of(object.end)]) {
+                let is_comparable = position >= start && check != 0;
+                let key = (position, object.end.secret());
+                if is_comparable && *checks.entry(key).or_insert(check) != check {
                     forks.push(position);
                 }
             }
@@ -208,7 +217,7 @@ impl Catalog {
         let snapshot = self.snapshots().rfind(|snapshot| snapshot.end.position <= position)?;
 
         let mut plan = Plan { snapshot, changes: Vec::new() };
-        for file in self.chain(snapshot.end.position) {
+        for file in self.chain_from(&snapshot) {
             if plan.last().end.position >= position {
                 break;
             }
@@ -231,7 +240,7 @@ impl Catalog {
                     window.last = window.last.max(snapshot);
                 }
                 _ => {
-                    let last = self.chain(snapshot.end.position).pop().unwrap_or(snapshot);
+                    let last = self.chain_from(&snapshot).pop().unwrap_or(snapshot);
                     windows.push(Window { first: snapshot, last, until_ms: 0 });
                 }
             }

@@ -32,7 +32,7 @@ impl Period {
 }
 
 /// The bounds of a Unix time in milliseconds. Both are inclusive.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TimeRange {
     pub latest_ms: u64,
     /// 0 if there is no lower bound.

@@ -4,22 +4,20 @@
 //! one name.
 
 use crate::restore::Target;
-use crate::{Claim, Error, Kind, Link, Object, Promotion, Record, Succession, TimeRange, Timeline};
-use api::{ClusterId, Lineage, Revision, Term};
+use crate::{Error, Kind, Link, LinkKind, Object, Parent, Promotion, Record, RestorePoint};
+use crate::{Stamp, State, TimeRange, Timeline, legacy};
+use api::{ClusterId, Revision, Term};
 use jiff::Timestamp;
 use std::str::Split;
-use store::capture::Point;
 
-/// The directory of the records.
+/// The directory of the records and the marks.
 pub const CONTROL: &str = "control";
 /// The directory of the short-lived objects with which uploaders read the store's clock.
 pub const CLOCK: &str = "clock";
-/// The directory of a timeline's snapshots.
+/// The directory of the snapshots.
 pub const SNAPSHOTS: &str = "snapshots";
-/// The directory of a timeline's change files.
+/// The directory that has a directory of change files for each timeline.
 pub const CHANGES: &str = "changes";
-/// The directory of a timeline's marks.
-pub const MARKS: &str = "marks";
 
 /// Formats Unix milliseconds in RFC 3339, such as `2026-01-31T12:00:00.000Z`.
 pub fn time(unix_ms: u64) -> String {
@@ -37,31 +35,40 @@ pub fn end_of(object: &Object) -> String {
     state(object.end.revision, object.time.latest_ms)
 }
 
-fn compact_time(unix_ms: u64) -> String {
+pub(crate) fn compact_time(unix_ms: u64) -> String {
     time(unix_ms).replace(['-', ':'], "")
 }
 
-fn parse_time(text: &str) -> Option<u64> {
+pub(crate) fn parse_time(text: &str) -> Option<u64> {
     text.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
 }
 
-fn parse_hex(text: &str) -> Option<u64> {
-    u64::from_str_radix(text, 16).ok()
+pub(crate) fn parse_hex<T: TryFrom<u64>>(text: &str) -> Option<T> {
+    u64::from_str_radix(text, 16).ok()?.try_into().ok()
 }
 
-/// Returns the directory name of a timeline.
+/// Returns the name of a timeline.
 pub fn timeline(timeline: Timeline) -> String {
-    let Timeline { number, cluster_id, nonce } = timeline;
-    format!("{number:04}-{:016x}-{nonce:08x}", cluster_id.0)
+    let Timeline { is_legacy, number, cluster_id, hash, fork } = timeline;
+    let history = format!("{:016x}-{hash:08x}", cluster_id.0);
+
+    match fork {
+        _ if is_legacy => format!("{number:04}-{history}"),
+        0 => format!("term{number}-{history}"),
+        _ => format!("term{number}-{history}-{fork:08x}"),
+    }
 }
 
 /// Parses the result of [`timeline`].
 pub fn parse_timeline(name: &str) -> Option<Timeline> {
-    let mut fields = name.split('-');
+    let term = name.strip_prefix("term");
+    let mut fields = term.unwrap_or(name).split('-');
     let parsed = Timeline {
+        is_legacy: term.is_none(),
         number: fields.next()?.parse().ok()?,
         cluster_id: ClusterId(parse_hex(fields.next()?)?),
-        nonce: parse_hex(fields.next()?)?.try_into().ok()?,
+        hash: parse_hex(fields.next()?)?,
+        fork: fields.next().map_or(Some(0), parse_hex)?,
     };
 
     (timeline(parsed) == name).then_some(parsed)
@@ -72,15 +79,18 @@ pub(crate) fn position(position: u64) -> String {
     format!("{position:020}")
 }
 
-/// Returns the fields that identify a state in an object's or a claim's name.
-fn point(point: Point, term_hash: u32) -> String {
-    let Point { revision, term, fingerprint, .. } = point;
-    let position = position(point.position);
-    format!("{position}-rev{revision}-term{term}-{term_hash:08x}-{fingerprint:016x}")
+/// Returns the fields that identify a state in a name.
+pub(crate) fn stamp(state: State) -> String {
+    let State { revision, term, .. } = state;
+    let stamp = match state.stamp {
+        Stamp::Legacy { term_hash, fingerprint } => format!("{term_hash:08x}-{fingerprint:016x}"),
+        Stamp::Mac { key, data, request } => format!("{key:08x}-{data:016x}-{request:08x}"),
+    };
+    format!("{}-rev{revision}-term{term}-{stamp}", position(state.position))
 }
 
-/// Consumes the fields of [`point`].
-fn parse_point(fields: &mut Split<'_, char>) -> Option<(Point, u32)> {
+/// Consumes the fields of [`stamp`].
+pub(crate) fn parse_stamp(fields: &mut Split<'_, char>, is_legacy: bool) -> Option<State> {
     // The limits leave room for arithmetic.
     let position = fields.next()?.parse::<i64>().ok()?.try_into().ok()?;
     let revision = Revision(fields.next()?.strip_prefix("rev")?.parse().ok()?);
@@ -89,153 +99,151 @@ fn parse_point(fields: &mut Split<'_, char>) -> Option<(Point, u32)> {
     }
 
     let term = Term(fields.next()?.strip_prefix("term")?.parse().ok()?);
-    let term_hash = parse_hex(fields.next()?)?.try_into().ok()?;
-    let fingerprint = parse_hex(fields.next()?)?;
-    Some((Point { position, revision, term, fingerprint }, term_hash))
+    let scope = parse_hex(fields.next()?)?;
+    let check = parse_hex(fields.next()?)?;
+    let stamp = if is_legacy {
+        Stamp::Legacy { term_hash: scope, fingerprint: check }
+    } else {
+        Stamp::Mac { key: scope, data: check, request: parse_hex(fields.next()?)? }
+    };
+    Some(State { position, revision, term, stamp })
 }
 
-/// Returns the directory within a timeline that has the objects of this kind.
-pub(crate) fn directory(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Snapshot => SNAPSHOTS,
-        Kind::Changes(_) => CHANGES,
-        Kind::Mark => MARKS,
+/// Returns the directory of the change files of `owner`.
+pub fn changes_of(owner: Timeline) -> String {
+    directory(owner, Kind::Changes(Parent { position: 0, check: 0 }))
+}
+
+/// Returns the directory that has the objects of this `kind` of the timeline `owner`.
+pub(crate) fn directory(owner: Timeline, kind: Kind) -> String {
+    let name = timeline(owner);
+
+    match (kind, owner.is_legacy) {
+        (Kind::Snapshot, false) => SNAPSHOTS.to_owned(),
+        (Kind::Changes(_), false) => format!("{CHANGES}/{name}"),
+        (Kind::Mark, false) => CONTROL.to_owned(),
+        (Kind::Snapshot, true) => format!("{name}/{SNAPSHOTS}"),
+        (Kind::Changes(_), true) => format!("{name}/{CHANGES}"),
+        (Kind::Mark, true) => format!("{name}/marks"),
     }
 }
 
-/// Returns the file name of an object. Names sort by position.
-fn file(object: &Object) -> String {
-    let end = point(object.end, object.term_hash);
+/// Returns the path of an object relative to the backup URL. The paths of one timeline's objects of
+/// one kind sort by position.
+pub fn object(object: &Object) -> String {
+    let directory = directory(object.timeline, object.kind);
+    let is_shared = !directory.contains('/');
+    let owner = if is_shared { timeline(object.timeline) + "_" } else { String::new() };
+
+    let end = stamp(object.end);
     let earliest = compact_time(object.time.earliest_ms);
     let latest = compact_time(object.time.latest_ms);
 
     let kind = match object.kind {
         Kind::Snapshot => "full.db.zst".to_owned(),
-        Kind::Changes(parent) => {
-            format!("from{}.{:016x}.pb.zst", parent.position, parent.fingerprint)
-        }
+        Kind::Changes(parent) => format!("from{}.{:016x}.pb.zst", parent.position, parent.check),
         Kind::Mark => "mark".to_owned(),
     };
     let age = if object.is_encrypted { ".age" } else { "" };
 
     let Object { uptime_ms, key_id, .. } = object;
-    format!("{end}-{earliest}-{latest}-up{uptime_ms}-{key_id:08x}-{kind}{age}")
+    format!("{directory}/{owner}{end}-{earliest}-{latest}-up{uptime_ms}-{key_id:08x}-{kind}{age}")
 }
 
-/// Returns the path of an object relative to the backup URL.
-pub fn object(object: &Object) -> String {
-    format!("{}/{}/{}", timeline(object.timeline), directory(object.kind), file(object))
-}
+/// Parses the result of [`object`], for an object that has `size` bytes.
+pub fn parse_object(path: &str, size: u64) -> Option<Object> {
+    let timeline = path.split(['/', '_']).find_map(parse_timeline)?;
+    let mut fields = path.rsplit(['/', '_']).next()?.split('-');
 
-/// Parses the file name of an object of `timeline` that has `size` bytes.
-pub fn parse_object(timeline: Timeline, name: &str, size: u64) -> Option<Object> {
-    let mut fields = name.split('-');
-    let (end, term_hash) = parse_point(&mut fields)?;
+    let end = parse_stamp(&mut fields, timeline.is_legacy)?;
     let earliest_ms = parse_time(fields.next()?)?;
     let latest_ms = parse_time(fields.next()?)?;
     let uptime_ms = fields.next()?.strip_prefix("up")?.parse().ok()?;
-    let key_id = parse_hex(fields.next()?)?.try_into().ok()?;
+    let key_id = parse_hex(fields.next()?)?;
 
     let mut parts = fields.next()?.split('.');
     let kind = match parts.next()? {
         "full" => Kind::Snapshot,
         "mark" => Kind::Mark,
-        from => Kind::Changes(Link {
+        from => Kind::Changes(Parent {
             position: from.strip_prefix("from")?.parse().ok()?,
-            fingerprint: parse_hex(parts.next()?)?,
+            check: parse_hex(parts.next()?)?,
         }),
     };
 
     let time = TimeRange { earliest_ms, latest_ms };
-    let is_encrypted = name.ends_with(".age");
-    let object =
-        Object { end, timeline, time, kind, uptime_ms, term_hash, key_id, is_encrypted, size };
-    let is_valid = object.start() < Some(end.position) && earliest_ms <= latest_ms;
-    (is_valid && file(&object) == name).then_some(object)
+    let is_encrypted = path.ends_with(".age");
+    let parsed = Object { end, timeline, time, kind, uptime_ms, key_id, is_encrypted, size };
+    let is_valid = parsed.start() < Some(end.position) && earliest_ms <= latest_ms;
+    (is_valid && object(&parsed) == path).then_some(parsed)
 }
 
 /// Returns the path of a record relative to the backup URL.
 pub fn record(record: &Record) -> String {
     let name = match *record {
-        Record::Claim(claim) => format!(
-            "{}_claim_{}-{}-{}{}",
-            timeline(claim.timeline),
-            point(claim.point, claim.term_hash),
-            claim.lineage,
-            compact_time(claim.time_ms),
-            poll_suffix(claim.poll_ms),
-        ),
-        Record::Succession(Succession { successor, predecessor, position, is_same_history }) => {
-            let verb = if is_same_history { "continues" } else { "replaces" };
-            format!("{}_{verb}_{}_{position}", timeline(successor), timeline(predecessor))
+        Record::Link(Link { to, from, position, kind, data }) => {
+            let source = format!("{}_{position}_{data:016x}", timeline(from));
+            let to = timeline(to);
+            match kind {
+                LinkKind::Continues => format!("{to}_continues_{source}"),
+                LinkKind::Recovers => format!("{to}_recovers_{source}"),
+                LinkKind::Restores(RestorePoint { cluster_id, position }) => {
+                    format!("{to}_restores_{source}_{:016x}_{position}", cluster_id.0)
+                }
+            }
         }
-        Record::Objection { claimant, objector } => {
-            format!("{}_objected-to_{}", timeline(objector), timeline(claimant))
+        Record::Live { timeline: subject, position } => {
+            format!("{}_live_{position}", timeline(subject))
         }
-        Record::Promotion(promotion) => {
-            let Promotion { sequence, newest, .. } = promotion;
-            format!("{}_promoted_{sequence}_{newest}", timeline(promotion.timeline))
+        Record::Outvoted { timeline: subject, position, data } => {
+            format!("{}_outvoted_{position}_{data:016x}", timeline(subject))
         }
-        Record::Restore { cluster_id, source, position } => {
-            format!("{:016x}_restored-from_{}_{position}", cluster_id.0, timeline(source))
+        Record::Promotion(Promotion { sequence, kept, dropped, position }) => {
+            format!("{}_promoted-over_{}_{position}_{sequence}", timeline(kept), timeline(dropped))
         }
         Record::SnapshotRequest(nonce) => format!("request_snapshot_{nonce:08x}"),
+        Record::Legacy(record) => record.name(),
     };
     format!("{CONTROL}/{name}")
 }
 
-fn poll_suffix(poll_ms: u64) -> String {
-    if poll_ms == Claim::MIN_POLL_MS { String::new() } else { format!("-poll{poll_ms}") }
-}
+/// Parses the result of [`record`].
+pub fn parse_record(path: &str) -> Option<Record> {
+    let fields: Vec<&str> = path.rsplit('/').next()?.split('_').collect();
+    let link = |to, from, position: &str, data, kind| {
+        let to = parse_timeline(to)?;
+        let from = parse_timeline(from)?;
+        let position = position.parse().ok()?;
+        Some(Record::Link(Link { to, from, position, kind, data: parse_hex(data)? }))
+    };
 
-/// Parses the file name of a record.
-pub fn parse_record(name: &str) -> Option<Record> {
-    let fields: Vec<&str> = name.split('_').collect();
     let parsed = match fields[..] {
-        [subject, "claim", details] => Record::Claim(parse_claim(subject, details)?),
-        [subject, verb @ ("continues" | "replaces"), predecessor, position] => {
-            Record::Succession(Succession {
-                successor: parse_timeline(subject)?,
-                predecessor: parse_timeline(predecessor)?,
-                position: position.parse().ok()?,
-                is_same_history: verb == "continues",
-            })
+        [to, "continues", from, at, data] => link(to, from, at, data, LinkKind::Continues)?,
+        [to, "recovers", from, at, data] => link(to, from, at, data, LinkKind::Recovers)?,
+        [to, "restores", from, at, data, cluster_id, position] => {
+            let cluster_id = ClusterId(parse_hex(cluster_id)?);
+            let point = RestorePoint { cluster_id, position: position.parse().ok()? };
+            link(to, from, at, data, LinkKind::Restores(point))?
         }
-        [subject, "objected-to", claimant] => Record::Objection {
-            claimant: parse_timeline(claimant)?,
-            objector: parse_timeline(subject)?,
-        },
-        [subject, "promoted", sequence, newest] => Record::Promotion(Promotion {
-            sequence: sequence.parse().ok()?,
+        [subject, "live", position] => {
+            Record::Live { timeline: parse_timeline(subject)?, position: position.parse().ok()? }
+        }
+        [subject, "outvoted", position, data] => Record::Outvoted {
             timeline: parse_timeline(subject)?,
-            newest: newest.parse().ok()?,
-        }),
-        [cluster_id, "restored-from", source, position] => Record::Restore {
-            cluster_id: ClusterId(parse_hex(cluster_id)?),
-            source: parse_timeline(source)?,
             position: position.parse().ok()?,
+            data: parse_hex(data)?,
         },
-        ["request", "snapshot", nonce] => {
-            Record::SnapshotRequest(parse_hex(nonce)?.try_into().ok()?)
-        }
-        _ => return None,
+        [kept, "promoted-over", dropped, position, sequence] => Record::Promotion(Promotion {
+            sequence: sequence.parse().ok()?,
+            kept: parse_timeline(kept)?,
+            dropped: parse_timeline(dropped)?,
+            position: position.parse().ok()?,
+        }),
+        ["request", "snapshot", nonce] => Record::SnapshotRequest(parse_hex(nonce)?),
+        _ => Record::Legacy(legacy::Record::parse(&fields)?),
     };
 
-    (record(&parsed) == format!("{CONTROL}/{name}")).then_some(parsed)
-}
-
-fn parse_claim(timeline: &str, details: &str) -> Option<Claim> {
-    let mut fields = details.split('-');
-    let (point, term_hash) = parse_point(&mut fields)?;
-    let lineage = Lineage(parse_hex(fields.next()?)?);
-    let time_ms = parse_time(fields.next()?)?;
-    let poll_ms = match fields.next() {
-        Some(field) => field.strip_prefix("poll")?.parse().ok()?,
-        None => Claim::MIN_POLL_MS,
-    };
-
-    let timeline = parse_timeline(timeline)?;
-    Some(Claim { timeline, point, term_hash, lineage, time_ms, poll_ms })
+    (record(&parsed) == path).then_some(parsed)
 }
 
 /// Parses `latest`, a revision, or an RFC 3339 time.

@@ -14,8 +14,11 @@ pub trait ObjectStore: Send + Sync {
     /// Returns the URL without a trailing slash, for messages.
     fn url(&self) -> &str;
 
-    /// Returns the names of the top-level directories.
-    fn directories(&self) -> Result<Vec<String>, Error>;
+    /// Returns whether the provider charges for each byte that is downloaded.
+    fn is_metered(&self) -> bool;
+
+    /// Returns the names of the directories in `parent`, which is empty for the top level.
+    fn directories(&self, parent: &str) -> Result<Vec<String>, Error>;
 
     /// Returns the name and the size of each object in `directory` whose name sorts after `after`.
     fn list(&self, directory: &str, after: &str) -> Result<Vec<(String, u64)>, Error>;

@@ -18,6 +18,7 @@ struct State {
     loses_responses: bool,
     lists_and_puts: u64,
     reads: u64,
+    read_bytes: u64,
 }
 
 impl SimStore {
@@ -56,6 +57,11 @@ impl SimStore {
         self.state().reads
     }
 
+    /// Returns the number of bytes that have been downloaded.
+    pub fn read_bytes(&self) -> u64 {
+        self.state().read_bytes
+    }
+
     /// Returns the paths of all objects.
     pub fn paths(&self) -> Vec<String> {
         self.state().objects.keys().cloned().collect()
@@ -81,11 +87,16 @@ impl ObjectStore for SimStore {
         "sim://store"
     }
 
-    fn directories(&self) -> Result<Vec<String>, Error> {
+    fn is_metered(&self) -> bool {
+        true
+    }
+
+    fn directories(&self, parent: &str) -> Result<Vec<String>, Error> {
         self.state().lists_and_puts += 1;
         let state = self.serve()?;
 
-        let names = state.objects.keys().filter_map(|path| Some(path.split_once('/')?.0));
+        let paths = state.objects.keys().filter_map(|path| path.strip_prefix(parent));
+        let names = paths.filter_map(|path| Some(path.trim_start_matches('/').split_once('/')?.0));
         Ok(BTreeSet::from_iter(names).into_iter().map(str::to_owned).collect())
     }
 
@@ -146,6 +157,7 @@ impl Read for Download<'_> {
         while self.current.position() == self.current.get_ref().len() as u64 {
             let Some((path, size)) = self.objects.next() else { return Ok(0) };
             self.store.state().reads += 1;
+            self.store.state().read_bytes += size;
             let state = self.store.serve().map_err(io::Error::other)?;
 
             let (contents, _) = state.objects.get(&path).ok_or(io::ErrorKind::NotFound)?;

@@ -56,6 +56,7 @@ pub use integrity::floor::{Floor, LogEnd};
 pub use integrity::history::{Difference, History, Relation};
 pub use integrity::provenance::{Fence, Provenance};
 pub use integrity::reconcile::{DataFiles, Fit};
+pub use integrity::terms::TermSpan;
 pub use integrity::verify::Verify;
 pub use integrity::wait::Wait;
 pub use integrity::{corruption, format, status};

@@ -116,6 +116,8 @@ pub struct Applied {
     pub(crate) identity: Identity,
     /// Identifies the latest request applied since the store was opened, or 0. See [`Point`].
     pub(crate) fingerprint: u64,
+    /// See [`Point::digest`](crate::capture::Point::digest).
+    pub(crate) data_digest: u64,
     /// The point of the last durable flush.
     pub(crate) flushed: crate::capture::Point,
     pub(crate) memory_counts: crate::memory::MemoryCounts,

@@ -580,8 +580,9 @@ impl Store {
             return Ok(Reply::DeleteRange(pb::DeleteRangeResponse { header, ..deletion.response }));
         };
 
-        self.state.leases.remove(&id);
-        self.contents.toggle_lease(id);
+        if let Some(lease) = self.state.leases.remove(&id) {
+            self.toggle_lease(id, lease.ttl);
+        }
         self.set(schema::LEASE, &id.0.to_be_bytes(), None);
 
         self.counts.leases_revoked += 1;
@@ -758,7 +759,7 @@ impl Store {
 
         self.state.leases.insert(&id, Lease { ttl, remaining_ttl: 0, keys: Tree::default() });
         self.save_lease(id);
-        self.contents.toggle_lease(id);
+        self.toggle_lease(id, ttl);
 
         self.counts.record_grant(ttl);
         effects.push(Effect::LeaseGranted { id, ttl });
@@ -1081,6 +1082,8 @@ impl WriteTxn<'_> {
             ..KeyValue::default()
         };
 
+        self.store.retire_value(key);
+
         // The index fills in `create_revision` and `version`, so it must be updated first.
         let replaced = self.store.state.keys.put(key, rev, &mut kv);
         if kv.version == 1 {
@@ -1127,6 +1130,7 @@ impl WriteTxn<'_> {
 
         let old = if prev_kv && self.fits_in_response(key) { self.current(key)? } else { None };
         let rev = self.next_rev();
+        self.store.retire_value(key);
         let replaced = self.store.state.keys.tombstone(key, rev);
         self.store.live_keys.remove(key);
 

@@ -21,6 +21,9 @@ pub struct Point {
     /// Distinguishes this history from others that reach the same position, or 0 if unknown. A
     /// member derives it from the latest applied request, whose ID includes a timestamp.
     pub fingerprint: u64,
+    /// A hash of the live keys, the leases, and the users and roles, or 0 if unknown. It can be
+    /// recomputed from the database alone.
+    pub digest: u64,
 }
 
 impl Point {
@@ -31,6 +34,7 @@ impl Point {
         (self.position, self.revision) == (other.position, other.revision)
             && can_be_equal(self.term.0, other.term.0)
             && can_be_equal(self.fingerprint, other.fingerprint)
+            && can_be_equal(self.digest, other.digest)
     }
 }
 
@@ -74,6 +78,12 @@ impl Write {
     /// Returns whether this write changes the member list.
     pub fn is_about_members(&self) -> bool {
         self.bucket == schema::MEMBERS
+    }
+
+    /// Returns the new setting if this write turns authentication on or off.
+    pub fn auth_switch(&self) -> Option<bool> {
+        let is_switch = self.bucket == schema::AUTH && self.key == crate::auth::ENABLED;
+        is_switch.then(|| self.value.as_deref() == Some(&[1]))
     }
 
     /// Returns whether this write schedules a compaction.
@@ -177,6 +187,10 @@ impl Store {
 
     /// Ends the delta of the entry that has just been applied.
     pub(crate) fn end_delta(&mut self) {
+        if self.capture.is_some() {
+            self.update_data_digest();
+        }
+
         if let Some(capture) = &mut self.capture {
             // Draining sizes the delta exactly, and keeps the buffer for the next entry.
             let mut writes = Vec::with_capacity(capture.writes.len());
@@ -209,7 +223,16 @@ impl Applied {
     /// Returns the point of this state. Its fingerprint is unknown until the first request after a
     /// start has been applied.
     pub fn point(&self) -> Point {
-        let Applied { index, revision, term, fingerprint, .. } = *self;
-        Point { position: index.0, revision, term, fingerprint }
+        let Applied { index, revision, term, fingerprint, data_digest, .. } = *self;
+        Point { position: index.0, revision, term, fingerprint, digest: data_digest }
+    }
+
+    /// Returns the value of [`FORMER_TERMS`](schema::FORMER_TERMS) or
+    /// [`RESTORED_FROM`](schema::RESTORED_FROM), which is empty if there is none.
+    ///
+    /// # Errors
+    /// The backend cannot be read.
+    pub fn origin_note(&self, key: &[u8]) -> Result<Bytes, crate::Error> {
+        Ok(self.backend.get(schema::META, key)?.unwrap_or_default())
     }
 }

@@ -30,7 +30,7 @@ pub type Digests = BTreeMap<LogIndex, u64>;
 pub(crate) type RecentDigests = [(LogIndex, u64); KEPT];
 
 /// The finalizer of SplitMix64, in which every input bit affects every output bit.
-fn mix(mut x: u64) -> u64 {
+pub(crate) fn mix(mut x: u64) -> u64 {
     x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ x >> 31
@@ -46,13 +46,23 @@ impl SetHash {
         // `snapshot restore --bump-revision` writes an empty record, which only Go etcd's
         // compactions keep.
         if !record.tombstone && record.len > 0 {
-            self.0 ^= mix(u64::from(record.len) << 32 | u64::from(record.crc));
+            self.toggle(u64::from(record.len) << 32 | u64::from(record.crc));
         }
     }
 
     /// Adds a lease that is not in the set, or removes one that is.
     pub fn toggle_lease(&mut self, id: LeaseId) {
-        self.0 ^= mix(id.0 as u64);
+        self.toggle(id.0 as u64);
+    }
+
+    /// Adds an element that is not in the set, or removes one that is.
+    pub fn toggle(&mut self, element: u64) {
+        self.0 ^= mix(element);
+    }
+
+    /// Returns a hash of the set and of `parts`.
+    pub fn digest_with(self, parts: impl IntoIterator<Item = u64>) -> u64 {
+        parts.into_iter().fold(self.0, |digest, part| mix(digest) ^ part)
     }
 
     /// Removes the elements of `subset`.
@@ -82,19 +92,8 @@ impl Store {
             return Lineage::EMPTY;
         }
 
-        // Find the revision of each key's current value. A deleted key has version 0.
-        let latest = state.keys.iter_from(&[]).map(|(_, history)| history.last);
-        let mut current: Vec<Rev> =
-            latest.filter(|item| item.version != 0).map(|item| item.rev).collect();
-        current.sort_unstable();
-
-        // Hash those values and the leases, then mix in the store and auth revisions.
-        let mut contents = SetHash::default();
-        for record in self.records.iter_from(Rev::default()) {
-            if current.binary_search(&record.rev).is_ok() {
-                contents.toggle_record(&record);
-            }
-        }
+        // Hash the current values and the leases, then mix in the store and auth revisions.
+        let mut contents = self.hash_live_records();
         for (id, _) in state.leases.iter() {
             contents.toggle_lease(*id);
         }
@@ -137,7 +136,7 @@ impl Store {
             state.auth.is_enabled().into(),
             state.auth.contents_hash().into(),
         ];
-        let digest = parts.into_iter().fold(self.contents.0, |digest, part| mix(digest) ^ part);
+        let digest = self.contents.digest_with(parts);
 
         let slot = (state.index.0.trailing_zeros() as usize).min(KEPT - 1);
         state.digests[slot] = (state.index, digest);

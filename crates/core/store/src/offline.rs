@@ -108,6 +108,16 @@ pub fn bump_revision(tx: &mut WriteTx, to: Revision) -> Result<(), bolt::Error> 
     tx.put(schema::META.as_bytes(), schema::SCHEDULED_COMPACTION.into(), key, Fill::Half)
 }
 
+/// Sets the value that [`Applied::origin_note`](crate::Applied::origin_note) returns.
+///
+/// # Errors
+/// The database cannot be written, or lacks the `meta` bucket.
+pub fn set_origin_note(db: &Db, key: &'static [u8], value: Bytes) -> Result<(), bolt::Error> {
+    let mut tx = db.begin()?;
+    tx.put(schema::META.as_bytes(), key.into(), value, Fill::Half)?;
+    tx.commit()
+}
+
 /// The revision and lease of the latest version of each key that exists.
 type LiveKeys = BTreeMap<Box<[u8]>, (Rev, i64)>;
 

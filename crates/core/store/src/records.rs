@@ -97,6 +97,12 @@ impl RecordTable {
             .skip_while(move |r| r.rev < from)
     }
 
+    /// Returns the record with revision `rev`.
+    pub fn get(&self, rev: Rev) -> Option<RecordInfo> {
+        let (_, chunk) = self.chunks.floor(&rev)?;
+        unpack(chunk).find(|record| record.rev == rev)
+    }
+
     /// Iterates over the packed chunks that start at revision `from` or later.
     pub fn chunks_from(&self, from: Rev) -> impl Iterator<Item = (&Rev, &Arc<[u8]>)> {
         self.chunks.range_from(&from)

@@ -26,6 +26,11 @@ pub const CONF_STATE: &[u8] = b"confState";
 pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 pub const STORAGE_VERSION: &[u8] = b"storageVersion";
+/// The key in `meta` with the terms of the log from which this cluster was recovered. Go etcd
+/// ignores it.
+pub const FORMER_TERMS: &[u8] = b"oxetcdFormerTerms";
+/// The key in `meta` with the backup from which this cluster was restored. Go etcd ignores it.
+pub const RESTORED_FROM: &[u8] = b"oxetcdRestoredFrom";
 pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 pub const DOWNGRADE: &[u8] = b"downgrade";
 

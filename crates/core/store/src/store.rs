@@ -65,7 +65,8 @@ pub struct Options {
     pub checkpoint: Option<CheckpointOptions>,
     /// Path of the side file with the page checksums, or `None` to not verify pages.
     pub checksums: Option<PathBuf>,
-    /// Whether to keep the writes of each entry for [`Store::take_deltas`].
+    /// Whether to keep the writes of each entry for [`Store::take_deltas`], and to compute
+    /// [`Point::digest`].
     pub capture_writes: bool,
     pub memory_limits: MemoryLimits,
 }
@@ -113,6 +114,8 @@ pub struct Store {
     pub(crate) records: RecordTable,
     /// Hash of all records, flushed or not, and of all leases.
     pub(crate) contents: SetHash,
+    /// Hash of the current values and the leases. It is valid only if writes are captured.
+    pub(crate) live: SetHash,
     pub(crate) live_keys: crate::space::LiveKeys,
     pub(crate) checkpointer: SharedCheckpointer,
     pub(crate) options: Options,
@@ -272,6 +275,7 @@ impl Store {
             digests: Default::default(),
             identity: Identity::default(),
             fingerprint: 0,
+            data_digest: 0,
             flushed: Point::default(),
             memory_counts: MemoryCounts::default(),
             memory_limits: options.memory_limits,
@@ -283,6 +287,7 @@ impl Store {
             response_bytes: 0,
             records: RecordTable::default(),
             contents: SetHash::default(),
+            live: SetHash::default(),
             live_keys: Default::default(),
             capture: options.capture_writes.then(Capture::default),
             checkpointer: SharedCheckpointer::default(),
@@ -307,6 +312,7 @@ impl Store {
         store.restore_metadata()?;
         store.restore_keys(restore)?;
         store.restore_digest();
+        store.restore_data_digest();
         store.state.flushed = store.state.point();
         Ok(store)
     }
@@ -667,6 +673,7 @@ impl Store {
         self.contents.toggle_record(&record.info);
         if let Some(capture) = &mut self.capture {
             capture.add_record(&record);
+            self.live.toggle_record(&record.info);
         }
 
         self.state.backend.active.set_record(record);
@@ -719,6 +726,11 @@ impl Store {
         self.state.storage_version = version.map(Into::into);
         let bytes = version.map(|version| Bytes::copy_from_slice(version.as_bytes()));
         self.set(schema::META, schema::STORAGE_VERSION, bytes);
+    }
+
+    /// Sets the value of [`FORMER_TERMS`](schema::FORMER_TERMS) on this member only.
+    pub fn set_former_terms(&mut self, terms: Bytes) {
+        self.set(schema::META, schema::FORMER_TERMS, Some(terms));
     }
 
     /// Stores raft's `ConfState` after a conf change, to be flushed together with the membership

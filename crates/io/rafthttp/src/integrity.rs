@@ -6,6 +6,7 @@
 //! | `GET /oxetcd/v1/status` | the status of the process, also before it runs a member |
 //! | `POST /oxetcd/v1/database` | a database snapshot, or status 409 and the reason |
 //! | `GET /oxetcd/v1/inspection` | an `oxetcdpb.Inspection`, or status 409 and the reason |
+//! | `GET /oxetcd/v1/backup-secret` | the key of the MACs in a backup's names, or nothing |
 
 use crate::check::not_from_member;
 use crate::client::{PeerClient, PeerError, request, versions};
@@ -21,6 +22,7 @@ use tokio::time::timeout;
 pub(crate) const STATUS: &str = "/oxetcd/v1/status";
 pub(crate) const DATABASE: &str = "/oxetcd/v1/database";
 pub(crate) const INSPECTION: &str = "/oxetcd/v1/inspection";
+pub(crate) const BACKUP_SECRET: &str = "/oxetcd/v1/backup-secret";
 /// Maximum size of an inspection, in bytes. It usually has about 200 kB, mostly metrics.
 const INSPECTION_MAX: usize = 8 << 20;
 /// Maximum size of a request for the database, in bytes.
@@ -30,6 +32,7 @@ const MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 const MAGIC_OFFSET: usize = 16;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const PROTOBUF: HeaderValue = HeaderValue::from_static("application/protobuf");
 
 /// Responds to a request for `status`.
@@ -60,6 +63,14 @@ impl RequestHandler {
         }
     }
 
+    /// Serves a peer that continues this member's backup.
+    pub(crate) fn backup_secret(&self, request: &Request<Incoming>) -> PeerResponse {
+        if request.method() != Method::GET {
+            return not_allowed(Some("GET"));
+        }
+        plain(StatusCode::OK, BINARY, self.shared.local.backup_secret())
+    }
+
     /// Serves a peer that inspects this member on behalf of an operator.
     pub(crate) async fn inspection(&self, request: &Request<Incoming>) -> PeerResponse {
         if request.method() != Method::GET {
@@ -86,6 +97,20 @@ pub async fn inspection(client: &PeerClient, url: &Url) -> Result<Bytes, PeerErr
     match response.status {
         StatusCode::OK if is_protobuf => Ok(response.body),
         _ => Err(response.unexpected("the peer cannot be inspected")),
+    }
+}
+
+/// Fetches the backup secret of the member at `url`. The caller must check its ID.
+///
+/// # Errors
+/// Fails if the request fails, or the peer is Go etcd.
+pub async fn backup_secret(client: &PeerClient, url: &Url) -> Result<Bytes, PeerError> {
+    let request = request(Method::GET, BACKUP_SECRET, OutgoingBody::empty())?;
+    let response = client.send(url, request, RESPONSE_MAX).await?;
+
+    match response.status {
+        StatusCode::OK => Ok(response.body),
+        _ => Err(response.unexpected("the peer has no backup secret")),
     }
 }
 

@@ -83,7 +83,7 @@ pub use client::{
     PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members,
     members_if_joined, post_message, promote, renew_lease, versions,
 };
-pub use integrity::{database, inspection, status};
+pub use integrity::{backup_secret, database, inspection, status};
 pub use io::{Acceptor, BoxedIo, Connecting, Connector, Plain};
 pub use local::{
     DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember,

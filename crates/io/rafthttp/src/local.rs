@@ -151,6 +151,11 @@ pub trait LocalMember: Send + Sync + 'static {
         oneshot::channel().1
     }
 
+    /// Returns the secret under which the member's backup names its states. By default it is empty.
+    fn backup_secret(&self) -> Bytes {
+        Bytes::new()
+    }
+
     /// Waits until the committed entries are applied, then renews a lease and returns its TTL in
     /// seconds.
     fn renew_lease(&self, id: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>>;

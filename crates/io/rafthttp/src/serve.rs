@@ -13,7 +13,7 @@ use crate::check::{CLUSTER_ID, CheckError, PEER_URLS, SERVER_FROM, compatible, p
 use crate::endpoints::PROMOTE;
 use crate::http::OutgoingBody;
 use crate::http::next_chunk;
-use crate::integrity::{DATABASE, INSPECTION, STATUS, status_response};
+use crate::integrity::{BACKUP_SECRET, DATABASE, INSPECTION, STATUS, status_response};
 use crate::io::{Acceptor, BoxedIo, RespondingFlag, RespondingGuard, TimeoutIo, configure_socket};
 use crate::stream::Outgoing;
 use crate::transport::{Shared, Timeouts};
@@ -225,6 +225,7 @@ impl RequestHandler {
             },
             DATABASE => self.database(request).await,
             INSPECTION => self.inspection(&request).await,
+            BACKUP_SECRET => self.backup_secret(&request),
             "/leases" => return self.lease_renewal(request).await,
             crate::renewals::PATH => return self.renewals(request).await,
             "/leases/internal" => return self.lease_lookup(request).await,

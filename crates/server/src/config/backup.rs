@@ -3,19 +3,26 @@
 use super::table::Config;
 use archive::Error;
 
+/// The value of `--backup-recipients` that turns the encryption of an existing backup off.
+const NO_RECIPIENTS: &str = "none";
+
 impl Config {
     /// Returns the settings of continuous backup.
     ///
     /// # Errors
     /// A flag is invalid.
     pub fn backup_settings(&self) -> Result<backup::upload::Settings, Error> {
+        let is_plaintext = self.backup_recipients == [NO_RECIPIENTS];
+        let recipients = if is_plaintext { &[] } else { &self.backup_recipients[..] };
+
         let settings = backup::upload::Settings {
             interval: self.backup_interval,
             snapshot_interval: self.backup_snapshot_interval,
             check_interval: self.backup_check_interval,
             retention: self.backup_retention,
             buffer_bytes: self.backup_buffer_bytes,
-            keys: backup::keys::for_writing(&self.backup_recipients, &self.backup_auth_key_file)?,
+            keys: backup::keys::for_writing(recipients, &self.backup_auth_key_file)?,
+            may_follow_encrypted: !self.backup_recipients.is_empty(),
         };
         settings.validated()
     }

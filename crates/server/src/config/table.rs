@@ -300,10 +300,10 @@ settings! {
         backup_url: Text, "backup-url", "", "backup-url", "URL to back up to continuously: file:///DIR, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. Set it on all members. Only in oxetcd.";
         backup_interval: Duration, "backup-interval", "10s", "backup-interval", "Time between two uploads of changes. Only in oxetcd.";
         backup_snapshot_interval: Duration, "backup-snapshot-interval", "6h0m0s", "backup-snapshot-interval", "Time between two uploads of a full snapshot. Only in oxetcd.";
-        backup_check_interval: Duration, "backup-check-interval", "1h0m0s", "backup-check-interval", "Time between two downloads of the objects that a restore needs, to verify their checksums. 0 disables the check. Only in oxetcd.";
+        backup_check_interval: Duration, "backup-check-interval", "1h0m0s", "backup-check-interval", "Time between two checks of the objects that a restore needs. Of a cloud store, each downloads only a sample. 0 disables the check. Only in oxetcd.";
         backup_retention: Duration, "backup-retention", "72h0m0s", "backup-retention", "How long a state remains restorable. 0 deletes nothing. Only in oxetcd.";
         backup_buffer_bytes: Uint, "backup-buffer-bytes", "268435456", "backup-buffer-bytes", "Memory for changes that wait for upload, up to 1/16 of --memory-limit. If it overflows, the backup resumes with a new snapshot. Only in oxetcd.";
-        backup_recipients: List, "backup-recipients", "", "backup-recipients", "Comma-separated age public keys to encrypt the backup to. Only in oxetcd.";
+        backup_recipients: List, "backup-recipients", "", "backup-recipients", "Comma-separated age public keys to encrypt the backup to, or none to stop encrypting an existing backup. Only in oxetcd.";
         backup_auth_key_file: Text, "backup-auth-key-file", "", "backup-auth-key-file", "File with a secret that authenticates the backup. With it, --restore-url also rejects objects that no holder of the secret has written. Only in oxetcd.";
         restore_url: Text, "restore-url", "", "restore-url", "URL of a backup to restore if neither this member nor a peer has data. Set it on all initial members, and start all of them. Only in oxetcd.";
         restore_to: Text, "restore-to", "latest", "restore-to", "State to restore: latest, a revision, or a time such as 2026-01-31T12:00:00Z. Only in oxetcd.";

@@ -8,7 +8,7 @@ use super::handler::Handler;
 use super::responder::Responder;
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
-use api::pb::oxetcdpb::{Inspection, InspectionDetails, PeerLink, PeerProcess};
+use api::pb::oxetcdpb::{BackupView, Inspection, InspectionDetails, PeerLink, PeerProcess};
 use api::{Error, MemberId};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -68,6 +68,7 @@ pub struct Inspector {
     backup_url: String,
     /// Why the latest backup task failed, unless the backup has recovered since.
     backup_error: Mutex<Option<String>>,
+    backup_view: Mutex<Option<BackupView>>,
     probes: Cached<Vec<PeerLink>>,
     /// The encoded response to peers.
     for_peers: Cached<Bytes>,
@@ -82,6 +83,7 @@ impl Inspector {
             event_log: Mutex::default(),
             backup_url,
             backup_error: Mutex::default(),
+            backup_view: Mutex::default(),
             probes: Cached::default(),
             for_peers: Cached::default(),
             handler: OnceLock::new(),
@@ -106,6 +108,12 @@ impl Inspector {
     /// Adds an event to the event log.
     pub fn record(&self, event: Event) {
         self.event_log.lock().record(self.clock.now_ms(), event);
+    }
+
+    /// Notes what the uploader sees now.
+    #[cfg(feature = "backup")]
+    pub fn set_backup_view(&self, view: BackupView) {
+        *self.backup_view.lock() = Some(view);
     }
 
     /// Notes that the backup has failed, or with `None` that it has recovered. A series of failures
@@ -141,7 +149,15 @@ pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
     }
 
     let backup_url = inspector.backup_url.clone();
-    Inspection { events: event_log.events(now_ms), peers, backup_error, details, backup_url }
+    let backup = inspector.backup_view.lock().clone();
+    Inspection {
+        events: event_log.events(now_ms),
+        peers,
+        backup_error,
+        details,
+        backup_url,
+        backup,
+    }
 }
 
 /// Inspects member `id` through its peer port.

@@ -547,6 +547,10 @@ impl LocalMember for PeerHandler {
         receiver
     }
 
+    fn backup_secret(&self) -> Bytes {
+        self.shared.backup_secret.lock().clone()
+    }
+
     fn inspection(&self) -> ReplyReceiver<Result<Bytes, api::Error>> {
         let (mut out, receiver) = oneshot::channel();
         let shared = self.shared.clone();

@@ -45,6 +45,8 @@ pub struct Shared {
     pub peer_status: Mutex<member::status::MemberStatus>,
     /// The state of continuous backup, if it is enabled.
     pub backup: Mutex<Option<metrics::BackupStats>>,
+    /// The secret under which the backup names its states, for peers. It is empty if there is none.
+    pub backup_secret: Mutex<bytes::Bytes>,
     /// Whether the peer port admits others than members.
     pub is_peer_port_open: bool,
     pub inspector: super::inspection::Inspector,

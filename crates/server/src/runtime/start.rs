@@ -340,6 +340,7 @@ fn shared_state(
         db_snapshots: db_snapshot::DbSnapshots::new(snap_dir(config)),
         credentials: credentials.clone(),
         stats: Mutex::default(),
+        backup_secret: Mutex::default(),
         peer_status: Mutex::new(member.peer_status()),
         backup: Mutex::default(),
         is_peer_port_open: security::peer_port_exposure(config).is_some(),

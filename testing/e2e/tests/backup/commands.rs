@@ -2,7 +2,7 @@
 
 use super::{Fixture, GUIDE, all_keys, now};
 use crate::tools::{our_etcdctl, our_etcdutl, run_tool, split_args, wait_until};
-use oxetcd_e2e::paths::{Reference, oxetcd_binary};
+use oxetcd_e2e::paths::{Reference, oxetcd_binary, read_source};
 use oxetcd_e2e::process::{Server, run, text};
 use oxetcd_e2e::request;
 use oxetcd_e2e::wire::Wire;
@@ -94,6 +94,61 @@ fn user_that_was_deleted_from_an_idle_compacted_cluster_stays_deleted() {
 }
 
 #[test]
+fn verify_tells_a_stopped_backup_from_one_that_it_cannot_examine() {
+    let fixture = Fixture::local();
+    fixture.assert_fails("backup verify $URL", &["there is no backup at"]);
+    let server = fixture.member("data").start();
+    fixture.sync(&server);
+    server.stop();
+
+    fixture.etcdctl("backup verify $URL --max-age 1h");
+    fixture.assert_fails("backup verify $URL --max-age 1ms", &["exceeds --max-age"]);
+    fixture.assert_fails("backup verify $URL --to 1h", &["does not cover 20"]);
+    fixture.assert_exits(2, "backup verify $URL --temp-dir /dev/null", &["/dev/null"]);
+
+    let unreadable = fixture.dir.join("store/snapshots/loop");
+    std::os::unix::fs::symlink(&unreadable, &unreadable).unwrap();
+    fixture.assert_exits(2, "backup verify $URL", &["snapshots/loop"]);
+}
+
+#[test]
+fn commands_of_the_timer_and_the_cron_job_verify_a_backup() {
+    let fixture = Fixture::local();
+    fixture.sync(&fixture.member("data").start());
+
+    let unit = read_source("contrib/systemd/etcd-backup-verify.service");
+    let timer = unit.lines().find_map(|line| line.strip_prefix("ExecStart=etcdctl ")).unwrap();
+    let timer = timer.replace("${ETCD_BACKUP_URL}", "$URL").replace("$VERIFY_ARGS", "");
+    fixture.etcdctl(&timer.replace("${ETCD_BACKUP_AUTH_KEY_FILE}", "").replace("/var/tmp", "."));
+
+    let job: serde_json::Value =
+        yaml_serde::from_str(&read_source("contrib/kubernetes/backup-verify.yaml")).unwrap();
+    let pod = &job["spec"]["jobTemplate"]["spec"]["template"]["spec"];
+    let words: Vec<String> =
+        serde_json::from_value(pod["containers"][0]["command"].clone()).unwrap();
+    let line = words[1..].join(" ").replace("s3://my-bucket/etcd", "$URL");
+    fixture.etcdctl(&line.replace("/scratch", "."));
+}
+
+#[test]
+fn revision_after_which_authentication_was_enabled_is_refused() {
+    let fixture = Fixture::local();
+    let server = fixture.member("data").with_flags(&["--bcrypt-cost=4"]).start();
+    fixture.sync(&server);
+    for line in ["put k v", "user add root:password", "auth enable"] {
+        fixture.on(&server, line);
+    }
+    server.stop();
+
+    let refused = fixture.try_etcdctl("backup restore $URL --output s.db --to 2");
+    let (_, advice) = refused.err.split_once("restore to the time ").expect(&refused.err);
+
+    let restored = fixture.inspect(&format!("--to {}", advice.split(' ').next().unwrap()));
+    let line = format!("--endpoints={} get k", restored.client_url());
+    fixture.assert_fails(&line, &["user name is empty"]);
+}
+
+#[test]
 fn retention_deletes_only_what_kept_points_do_not_need() {
     let fixture = Fixture::local();
     let flags = ["--backup-snapshot-interval=1s", "--backup-retention=1s"];
@@ -125,11 +180,14 @@ async fn restore_prefix_undoes_changes() {
     {
         fixture.on(&server, &format!("put {key} old"));
     }
+    fixture.on(&server, "put p/lock old --lease=1");
     let restore = format!("backup restore-prefix $URL p/ p/c --to {}", fixture.sync(&server));
+    grant(&server, &[3]).await;
     for line in [
         "put p/changed new",
         "del p/deleted",
         "del p/leased",
+        "put p/lock new --lease=3",
         "put p/new new",
         "put q new",
         "lease revoke 2",
@@ -137,20 +195,25 @@ async fn restore_prefix_undoes_changes() {
         fixture.on(&server, line);
     }
     let revision = fixture.revision(&server);
-    let plan = "update p/changed\ncreate p/deleted\nskip p/expired (its lease has expired)\n\
-                create p/leased\ndelete p/new\n";
+    let plan = "update p/changed\ncreate p/deleted\nskip p/expired (it had a lease)\n\
+                skip p/leased (it had a lease)\nskip p/lock (it has a lease)\n";
     assert!(fixture.on(&server, &format!("{restore} --dry-run")).starts_with(plan));
     let missing = fixture.on(&server, &format!("{restore} --dry-run --only-missing"));
     assert!(
-        missing.ends_with("create: 2, update: 0, delete: 0, skip: 1, conflict: 0\n"),
+        missing.ends_with("create: 1, update: 0, delete: 0, skip: 2, conflict: 0\n"),
         "{missing}"
     );
     assert_eq!(fixture.revision(&server), revision);
 
-    assert!(fixture.on(&server, &restore).starts_with(plan));
-    let again =
-        fixture.json(&format!("--endpoints={} {restore} --regrant-leases", server.client_url()));
-    assert_eq!(again["changes"], serde_json::json!([{"action": "create", "key": "cC9leHBpcmVk"}]));
+    let restored = fixture.try_etcdctl(&format!("--endpoints={} {restore}", server.client_url()));
+    assert!(
+        restored.out.starts_with(plan) && restored.err.contains("add --delete"),
+        "{restored:?}"
+    );
+    let rest = fixture.on(&server, &format!("{restore} --regrant-leases --delete"));
+    let plan = "create p/expired\ncreate p/leased\nskip p/lock (it has a lease)\ndelete p/new\n";
+    assert!(rest.starts_with(plan), "{rest}");
+
     let keys = all_keys(&server, 0).await.into_iter();
     let keys: Vec<_> =
         keys.map(|kv| format!("{} {} {}", text(&kv.key), text(&kv.value), kv.lease)).collect();
@@ -161,6 +224,7 @@ async fn restore_prefix_undoes_changes() {
             "p/deleted old 0",
             "p/expired old 2",
             "p/leased old 1",
+            "p/lock new 3",
             "p/same old 0",
             "q new 0"
         ]
@@ -180,7 +244,7 @@ async fn restore_prefix_leaves_a_concurrently_changed_key_alone() {
     let server = fixture.member("data").start();
     fixture.on(&server, "put p/quiet old");
     let line = format!(
-        "--endpoints={} backup restore-prefix $URL p/ --to {}",
+        "--endpoints={} backup restore-prefix $URL p/ --delete --to {}",
         server.client_url(),
         fixture.sync(&server)
     );

@@ -1,29 +1,57 @@
 //! Copies, rehearsals and other clusters that use production's backup URL.
 
-use super::{Fixture, all_keys, expect_log, metric, now};
+use super::{Fixture, all_keys, expect_log, metric, now, wait_until_healthy};
 use crate::tools::wait_until;
 use oxetcd_e2e::process::Server;
 use oxetcd_e2e::temp::copy_dir;
+use rustix::process::Signal;
 use std::fs;
 
-const SILENCED: &str = "belongs to another cluster, so this one is not backed up";
+const CONFLICT: &str = "also has another cluster's backup";
+const DROPPED: &str = "was promoted, so this one is not backed up";
 
 impl Fixture {
-    /// Returns the role of each timeline, oldest first.
+    /// Returns the role of each timeline, sorted.
     fn roles(&self) -> Vec<String> {
+        let role = |timeline: &serde_json::Value| timeline["role"].as_str().unwrap().to_owned();
+        let mut roles: Vec<String> = self.timelines().iter().map(role).collect();
+        roles.sort();
+        roles
+    }
+
+    /// Returns the name of the timeline that has the latest state.
+    fn current(&self) -> String {
+        let current = self.timelines().into_iter().find(|timeline| timeline["role"] == "current");
+        current.unwrap()["timeline"].as_str().unwrap().to_owned()
+    }
+
+    /// Returns the name of the timeline whose last state has this value of the key `k`.
+    fn timeline_with(&self, value: &str) -> String {
         let timelines = self.timelines();
-        timelines.iter().map(|timeline| timeline["role"].as_str().unwrap().to_owned()).collect()
+        let mut names = timelines.iter().map(|timeline| timeline["timeline"].as_str().unwrap());
+        let has_value = |name: &&str| self.restored_value(&format!("--timeline {name}")) == value;
+        names.find(has_value).unwrap().to_owned()
     }
 
-    /// Promotes the timeline at this `index`.
-    fn promote(&self, index: usize) {
-        let timeline = self.timelines().remove(index);
-        self.etcdctl(&format!("backup promote $URL {}", timeline["timeline"].as_str().unwrap()));
-    }
+    /// Waits until restores refuse to choose, and each cluster has uploaded its changes and knows.
+    fn expect_conflict(&self, servers: &[&Server]) {
+        for server in servers {
+            expect_log(server, CONFLICT);
+            wait_until("the conflict", || {
+                let is_reported = metric(server, "oxetcd_backup_conflict") == 1.0
+                    && metric(server, "oxetcd_backup_age_seconds") > 0.0;
+                is_reported.then_some(())
+            });
 
-    /// Returns the value of the key `k` after a restore with `flags`.
-    fn restored_value(&self, flags: &str) -> String {
-        self.on(&self.inspect(flags), "get k --print-value-only").trim().to_owned()
+            let revision = self.revision(server);
+            wait_until("the upload", || {
+                let mut windows = self.timelines().into_iter().map(|t| t["restorable"].clone());
+                windows.find(|windows| windows[0]["to"]["revision"] == revision)
+            });
+        }
+
+        assert_eq!(self.roles(), ["rival", "rival"]);
+        self.assert_fails("backup verify $URL", &["several clusters"]);
     }
 
     /// Starts the member `name`, sets `k` to its name, and waits until that is backed up.
@@ -36,55 +64,55 @@ impl Fixture {
     }
 }
 
-fn wait_until_healthy(fixture: &Fixture, server: &Server) {
-    let revision = fixture.revision(server) as f64;
-    wait_until("a healthy backup", || {
-        let is_healthy = metric(server, "oxetcd_backup_restorable_revision") == revision
-            && metric(server, "oxetcd_backup_age_seconds") == 0.0;
-        is_healthy.then_some(())
-    });
-}
-
 #[test]
-fn copy_of_a_running_member_uploads_nothing() {
+fn frozen_member_that_resumes_beside_its_copy_is_a_rival() {
     let fixture = Fixture::local();
-    let mut launch = fixture.member("production");
-    fixture.start_and_write("production", &[]).stop();
-    copy_dir(&launch.data_dir, &fixture.dir.join("copy")).unwrap();
-    let production = launch.start();
-    wait_until_healthy(&fixture, &production);
+    let frozen = fixture.start_and_write("frozen", &[]);
+    frozen.pause();
+    copy_dir(&fixture.dir.join("frozen"), &fixture.dir.join("copy")).unwrap();
+    let copy = fixture.start_and_write("copy", &[]);
 
-    let mut copy_launch = fixture.member("copy");
-    let copy = copy_launch.start();
-    fixture.on(&copy, "put k copy");
-    assert_eq!(fixture.restored_value(""), "production");
+    frozen.signal(Signal::CONT);
+    fixture.on(&frozen, "put k resumed");
+    fixture.on(&frozen, "put other key");
+    fixture.expect_conflict(&[&frozen, &copy]);
 
-    expect_log(&copy, SILENCED);
-    assert_eq!(fixture.roles(), ["current", "refused"]);
-    assert!(metric(&copy, "oxetcd_backup_age_seconds") > 0.0);
-    fixture.on(&production, "put k later");
-    wait_until_healthy(&fixture, &production);
-    assert_eq!(fixture.restored_value(""), "later");
+    let resumed = fixture.timeline_with("resumed");
+    let promoted = fixture.try_etcdctl(&format!("backup promote $URL {resumed}"));
+    assert!(promoted.err.contains("It drops timeline "), "{promoted:?}");
+    wait_until_healthy(&fixture, &frozen);
+    assert_eq!(fixture.restored_value(""), "resumed");
 
-    // The copy does not take over when production is gone, not even after a restart.
-    production.kill();
+    // The copy does not take over when the other is gone, not even after a restart.
+    expect_log(&copy, DROPPED);
+    frozen.kill();
     copy.kill();
-    expect_log(&copy_launch.start(), SILENCED);
-    assert_eq!(fixture.restored_value(""), "later");
+    expect_log(&fixture.member("copy").start(), DROPPED);
+    assert_eq!(fixture.restored_value(""), "resumed");
 }
 
 #[test]
-fn refused_rehearsal_does_not_take_over_when_it_is_forced() {
+fn cluster_that_was_restored_beside_a_running_one_is_backed_up() {
     let fixture = Fixture::local();
-    let production = fixture.start_and_write("production", &[]);
-    let rehearsal = fixture.member("rehearsal").with_flags(&[&fixture.restore_flag()]).start();
-    expect_log(&rehearsal, SILENCED);
-    rehearsal.stop();
-    production.kill();
+    let old = fixture.start_and_write("old", &[]);
 
-    let forced = fixture.member("rehearsal").with_flags(&["--force-new-cluster"]).start();
+    let new = fixture.member("new").with_flags(&[&fixture.restore_flag()]).start();
+    fixture.on(&new, "put k new");
+    fixture.expect_conflict(&[&old, &new]);
+    let doctor = fixture.try_etcdctl(&format!("--endpoints={} check doctor", new.client_url()));
+    assert!(doctor.out.contains(" backup promote"), "{doctor:?}");
+    old.stop();
+    new.stop();
 
-    expect_log(&forced, "also has another cluster's backup");
+    let name = fixture.timeline_with("new");
+    fixture.assert_fails(&format!("backup delete $URL {name}"), &["promote another one first"]);
+    fixture.etcdctl(&format!("backup promote $URL {name}"));
+    assert_eq!(fixture.restored_value(""), "new");
+
+    let retired = fixture.timeline_with("old");
+    fixture.etcdctl(&format!("backup promote $URL {retired}"));
+    assert_eq!(fixture.restored_value(""), "old");
+    fixture.assert_fails(&format!("backup list $URL/changes/{name}"), &["points into a timeline"]);
 }
 
 #[test]
@@ -98,29 +126,6 @@ fn member_does_not_start_empty_after_a_killed_restore() {
 }
 
 #[test]
-fn rehearsal_supersedes_an_idle_cluster_only_if_it_is_promoted() {
-    let fixture = Fixture::local();
-    let production = fixture.start_and_write("production", &[]);
-
-    let rehearsal = fixture.member("rehearsal").with_flags(&[&fixture.restore_flag()]).start();
-    fixture.on(&rehearsal, "put k rehearsal");
-    expect_log(&rehearsal, SILENCED);
-    assert_eq!(fixture.restored_value(""), "production");
-    let doctor =
-        fixture.try_etcdctl(&format!("--endpoints={} check doctor", rehearsal.client_url()));
-    assert!(doctor.out.contains(" backup promote"), "{doctor:?}");
-
-    fixture.promote(1);
-    wait_until_healthy(&fixture, &rehearsal);
-    expect_log(&production, SILENCED);
-    assert_eq!(fixture.restored_value(""), "rehearsal");
-
-    let name = fixture.timelines()[0]["timeline"].as_str().unwrap().to_owned();
-    assert_eq!(fixture.restored_value(&format!("--timeline {name}")), "production");
-    fixture.assert_fails(&format!("backup list $URL/{name}"), &["points into a timeline"]);
-}
-
-#[test]
 fn copy_that_ran_during_downtime_becomes_a_rival() {
     let fixture = Fixture::local();
     fixture.start_and_write("production", &[]).stop();
@@ -128,12 +133,9 @@ fn copy_that_ran_during_downtime_becomes_a_rival() {
     fixture.start_and_write("copy", &[]).stop();
 
     let production = fixture.member("production").start();
-    expect_log(&production, "also has another cluster's backup");
-    wait_until("the conflict", || (fixture.roles() == ["rival", "rival"]).then_some(()));
-    assert_eq!(metric(&production, "oxetcd_backup_conflict"), 1.0);
-    fixture.assert_fails("backup verify $URL", &["several clusters"]);
+    fixture.expect_conflict(&[&production]);
 
-    fixture.promote(0);
+    fixture.etcdctl(&format!("backup promote $URL {}", fixture.timeline_with("production")));
     wait_until_healthy(&fixture, &production);
     assert_eq!(fixture.restored_value(""), "production");
 }
@@ -143,13 +145,28 @@ fn moved_data_directory_continues_the_backup_without_a_gap() {
     let fixture = Fixture::local();
     fixture.start_and_write("old", &[]).stop();
     let downtime = now();
+    let earlier_name = fixture.current();
     copy_dir(&fixture.dir.join("old"), &fixture.dir.join("new")).unwrap();
 
     let _server = fixture.start_and_write("new", &[]);
 
-    assert_eq!(fixture.roles(), ["superseded", "current"]);
+    assert_eq!(fixture.roles(), ["current"]);
+    assert_eq!(fixture.objects("snapshots").len(), 1);
     assert_eq!(fixture.restored_value(""), "new");
+    assert_eq!(fixture.restored_value(&format!("--timeline {earlier_name}")), "new");
     assert_eq!(fixture.restored_value(&format!("--to {downtime}")), "old");
+}
+
+#[test]
+fn forced_cluster_follows_the_one_that_it_came_from() {
+    let fixture = Fixture::local();
+    fixture.start_and_write("data", &[]).kill();
+
+    let forced = fixture.member("data").with_flags(&["--force-new-cluster"]).start();
+    fixture.on(&forced, "put k forced");
+
+    wait_until_healthy(&fixture, &forced);
+    assert_eq!(fixture.restored_value(""), "forced");
 }
 
 #[tokio::test]
@@ -162,8 +179,8 @@ async fn time_between_two_timelines_is_refused() {
     fixture.on(&old, "put k old");
     old.stop();
 
-    let new = fixture.member("new").with_flags(&[&fixture.restore_flag()]).start();
     let uncovered = now();
+    let new = fixture.member("new").with_flags(&[&fixture.restore_flag()]).start();
     fixture.on(&new, "put k new");
     wait_until_healthy(&fixture, &new);
     assert!(fixture.revision(&new) < 100_000_000_000_000);
@@ -186,23 +203,43 @@ async fn time_between_two_timelines_is_refused() {
 }
 
 #[test]
-fn superseded_timeline_expires() {
+fn last_state_before_a_restore_stays_until_it_is_deleted() {
     let fixture = Fixture::local();
-    fixture.start_and_write("old", &[]).stop();
-    let old = fixture.timelines()[0]["timeline"].as_str().unwrap().to_owned();
+    let production = fixture.start_and_write("production", &[]);
+    fixture.on(&production, "put k last");
+    production.stop();
+    let name = fixture.current();
 
-    let _new = fixture.start_and_write("new", &[&fixture.restore_flag(), "--backup-retention=1s"]);
+    let restore = fixture.restore_flag();
+    let expiry = ["--backup-snapshot-interval=1s", "--backup-retention=1s"];
+    let copy = fixture.start_and_write("copy", &[&restore, "--restore-to=2", expiry[0], expiry[1]]);
+    wait_until("retention to run", || {
+        fixture.on(&copy, "put k copy");
+        copy.log().contains("deleted expired backup objects").then_some(())
+    });
+    copy.stop();
+    assert_eq!(fixture.roles(), ["current", "superseded"]);
+    assert_eq!(fixture.restored_value(&format!("--timeline {name}")), "last");
 
-    wait_until("the old timeline to go", || (fixture.roles() == ["current"]).then_some(()));
-    for kind in ["snapshots", "changes", "marks"] {
-        // An upload that the stop has interrupted leaves a partial file, which stays for an hour.
-        let directory = fixture.dir.join("store").join(&old).join(kind);
-        for file in fs::read_dir(directory).into_iter().flatten() {
-            let name = file.unwrap().file_name();
-            assert!(name.to_string_lossy().contains('#'), "{name:?} was not deleted");
-        }
-    }
-    assert_eq!(fixture.restored_value(""), "new");
+    fixture.etcdctl(&format!("backup delete $URL {name}"));
+    assert_eq!(fixture.roles(), ["current"]);
+    assert!(!fixture.dir.join("store/changes").join(name).exists());
+    assert_eq!(fixture.restored_value(""), "copy");
+}
+
+#[test]
+fn forgotten_restore_point_does_not_drop_later_writes() {
+    let fixture = Fixture::local();
+    let old = fixture.start_and_write("old", &[]);
+    fixture.on(&old, "put k mistake");
+    old.stop();
+    let flags = [&fixture.restore_flag(), "--restore-to=2"];
+    fixture.start_and_write("first", &flags).kill();
+
+    let failure = fixture.member("second").with_flags(&flags).try_start().unwrap_err();
+
+    assert!(failure.log.contains("remove --restore-to"), "{}", failure.log);
+    assert_eq!(fixture.restored_value(""), "first");
 }
 
 #[test]

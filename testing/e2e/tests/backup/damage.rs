@@ -113,8 +113,11 @@ fn encrypted_backup_needs_its_key_and_opens_with_stock_tools() {
     for path in fixture.objects("changes").iter().chain([&snapshot]) {
         assert!(fs::read(path).unwrap().starts_with(b"age-encryption.org/v1"));
     }
-    assert_unrestorable(&fixture, "", &[name(&snapshot), "it is encrypted"]);
-    assert_unrestorable(&fixture, "--identity-file wrong.key", &[name(&snapshot), "wrong key"]);
+    for (keys, reason) in [("", "it is encrypted"), ("--identity-file wrong.key", "wrong key")] {
+        let texts = [name(&snapshot), reason];
+        fixture.assert_fails(&format!("backup restore $URL --output new.db {keys}"), &texts);
+        fixture.assert_exits(2, &format!("backup verify $URL {keys}"), &texts);
+    }
     let key = format!("--restore-identity-file={}", fixture.dir.join("backup.key").display());
     let server = fixture.plain("new").with_flags(&[&fixture.restore_flag(), &key]).start();
     assert_eq!(fixture.on(&server, "get k5"), "k5\nplain-text-value\n");

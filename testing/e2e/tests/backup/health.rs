@@ -1,13 +1,16 @@
 //! Key changes, forged objects, and the checks that keep a backup restorable.
 
-use super::{Fixture, entries, expect_log, metric};
+use super::{Fixture, entries, expect_log, metric, wait_until_healthy};
 use crate::tools::wait_until;
+use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::mount::SmallDisk;
-use oxetcd_e2e::paths::service;
-use oxetcd_e2e::process::{Server, stdout_of};
+use oxetcd_e2e::paths::{oxetcd_binary, service};
+use oxetcd_e2e::process::{Launch, stdout_of};
 use oxetcd_e2e::temp::copy_dir;
 use std::fs;
 use std::process::Command;
+
+const NO_ENCRYPTION: &str = "--backup-recipients=none";
 
 impl Fixture {
     /// Creates the age identity file `name`, and returns the flag that encrypts to it.
@@ -28,14 +31,6 @@ impl Fixture {
     }
 }
 
-fn wait_for_age_zero(server: &Server) {
-    wait_until("an age of zero", || {
-        let is_healthy = metric(server, "oxetcd_backup_restorable_revision") > 0.0
-            && metric(server, "oxetcd_backup_age_seconds") == 0.0;
-        is_healthy.then_some(())
-    });
-}
-
 #[test]
 fn healthy_backup_needs_only_the_newest_keys() {
     let fixture = Fixture::local();
@@ -48,14 +43,115 @@ fn healthy_backup_needs_only_the_newest_keys() {
         (&[first.as_str()], "--identity-file first.key"),
         (&[second.as_str()], "--identity-file second.key"),
         (&[second.as_str(), auth.as_str()], "--identity-file second.key --auth-key-file auth.key"),
+        (&[NO_ENCRYPTION], ""),
     ] {
         let server = fixture.member("data").with_flags(flags).start();
-        wait_for_age_zero(&server);
+        wait_until_healthy(&fixture, &server);
 
         fixture.etcdctl(&format!("backup verify $URL {keys}"));
-        assert_eq!(fixture.timelines()[0]["encrypted"], !flags.is_empty());
+        assert_eq!(fixture.timelines()[0]["encrypted"], !keys.is_empty());
         server.stop();
     }
+}
+
+#[test]
+fn member_without_recipients_uploads_nothing_to_an_encrypted_backup() {
+    let fixture = Fixture::local();
+    let Some(encryption) = fixture.new_age_key("age.key") else { return };
+    let server = fixture.member("data").with_flags(&[&encryption]).start();
+    wait_until_healthy(&fixture, &server);
+    server.stop();
+    let objects = || ["snapshots", "control"].map(|kind| fixture.objects(kind));
+    let before = objects();
+
+    let server = fixture.member("data").start();
+    fixture.on(&server, "put k secret");
+    expect_log(&server, "this member has no --backup-recipients");
+    server.stop();
+
+    assert_eq!(objects(), before);
+    assert_eq!(fixture.json("backup verify $URL --identity-file age.key")["revision"], 1);
+}
+
+#[tokio::test]
+async fn members_share_the_secret_of_an_encrypted_backup() {
+    let fixture = Fixture::local();
+    let Some(encryption) = fixture.new_age_key("age.key") else { return };
+    let configure = |_, launch| fixture.often(launch).with_flags(&[&encryption]);
+    let cluster =
+        TestCluster::bootstrap_with(&vec![oxetcd_binary(); 3], fixture.dir.path(), configure);
+    fixture.wait_for(1);
+
+    for leader in 0..3 {
+        cluster.ensure_leader(leader).await;
+        cluster.put_with_retry(leader, "k").await;
+        wait_until_healthy(&fixture, cluster.server(leader));
+    }
+
+    assert_eq!(fixture.objects("snapshots").len(), 1, "{}", cluster.logs());
+    fixture.etcdctl("backup verify $URL --identity-file age.key");
+}
+
+/// With the third member down, nobody can tell which of the two values is right. The leader usually
+/// uploads its snapshot before the first comparison.
+#[tokio::test]
+async fn snapshot_of_a_leader_with_wrong_data_is_dropped_when_it_is_outvoted() {
+    let fixture = Fixture::local();
+    let mut cluster = crate::cluster::repair::start(&fixture.dir, &[]).await;
+    (0..3).for_each(|n| cluster.kill(n));
+    crate::cluster::repair::flip(&cluster, 0);
+    fs::remove_file(cluster.member_file(0, "db.checksums")).unwrap();
+    let back_up = |launch: &mut Launch| *launch = fixture.often(launch.clone());
+
+    back_up(cluster.launch(0));
+    cluster.start_members(&[0, 1]);
+    cluster.ensure_leader(0).await;
+    wait_until("the snapshot, or its refusal", || {
+        let log = cluster.server(0).log();
+        let has_tried = log.contains("uploaded backup snapshot") || log.contains("no snapshot is");
+        has_tried.then_some(())
+    });
+
+    back_up(cluster.launch(2));
+    cluster.start(2);
+    cluster.take_server(0).wait_for_exit();
+    cluster.ensure_leader(2).await;
+    cluster.put_with_retry(2, "later").await;
+
+    wait_until_healthy(&fixture, cluster.server(2));
+    assert_eq!(fixture.on(&fixture.inspect(""), "get account"), "account\nbalance=100\n");
+}
+
+#[tokio::test]
+async fn doctor_reports_a_member_with_other_settings() {
+    let fixture = Fixture::local();
+    let retention = ["--backup-retention=1h", "--backup-retention=2h"];
+    let configure = |n: usize, launch| fixture.often(launch).with_flags(&[retention[n]]);
+    let cluster =
+        TestCluster::bootstrap_with(&vec![oxetcd_binary(); 2], fixture.dir.path(), configure);
+
+    let doctor = fixture.try_etcdctl(&format!("--endpoints={} check doctor", cluster.url(0)));
+
+    assert_eq!(doctor.out.matches("its backup settings differ").count(), 1, "{doctor:?}");
+}
+
+/// The URL leads through each process's own working directory.
+#[tokio::test]
+async fn doctor_reports_a_member_with_its_own_store() {
+    let fixture = Fixture { url: "file:///proc/self/cwd/store".into(), ..Fixture::local() };
+    let configure = |n: usize, launch| {
+        let directory = fixture.dir.join(&format!("host{n}"));
+        fs::create_dir(&directory).unwrap();
+        let wrapper = vec!["env".into(), format!("--chdir={}", directory.display())];
+        Launch { wrapper, ..fixture.often(launch) }
+    };
+    let cluster =
+        TestCluster::bootstrap_with(&vec![oxetcd_binary(); 2], fixture.dir.path(), configure);
+
+    wait_until("the finding", || {
+        let doctor = fixture.try_etcdctl(&format!("--endpoints={} check doctor", cluster.url(0)));
+        doctor.out.contains("each has its own store").then_some(())
+    });
 }
 
 /// The member itself plays the forger, by running without the secret keys.
@@ -67,14 +163,14 @@ fn objects_without_the_protection_of_a_given_key_are_refused() {
     let other_auth = fixture.new_auth_key("other.key");
 
     let server = fixture.member("data").with_flags(&[&encryption, &auth]).start();
-    wait_for_age_zero(&server);
+    wait_until_healthy(&fixture, &server);
     server.stop();
     let store = fixture.dir.join("store");
     copy_dir(&store, &fixture.dir.join("genuine")).unwrap();
 
     let both = "--identity-file age.key --auth-key-file auth.key";
     for (forger_flags, keys, reason) in [
-        (&[][..], "--identity-file age.key", "it is not encrypted"),
+        (&[NO_ENCRYPTION][..], "--identity-file age.key", "it is not encrypted"),
         (&[encryption.as_str()], both, "it is not authentic"),
         (&[encryption.as_str(), other_auth.as_str()], both, "it is not authentic"),
     ] {
@@ -84,7 +180,8 @@ fn objects_without_the_protection_of_a_given_key_are_refused() {
         fixture.sync(&forger);
         forger.stop();
 
-        fixture.assert_fails(&format!("backup verify $URL {keys}"), &[reason]);
+        let verified = fixture.try_etcdctl(&format!("backup verify $URL {keys}"));
+        assert!(verified.code != Some(0) && verified.err.contains(reason), "{verified:?}");
         fs::remove_dir_all(&store).unwrap();
         copy_dir(&fixture.dir.join("genuine"), &store).unwrap();
     }
@@ -104,7 +201,7 @@ fn damaged_object_is_found_and_replaced_by_a_snapshot() {
 
     expect_log(&server, "a backup object is damaged");
     wait_until("a new snapshot", || fixture.objects("snapshots").get(1).cloned());
-    wait_for_age_zero(&server);
+    wait_until_healthy(&fixture, &server);
     assert_eq!(metric(&server, "oxetcd_backup_damaged_objects_total"), 1.0);
     assert_eq!(fixture.json("backup verify $URL")["keys"], 1);
 }
@@ -137,7 +234,8 @@ fn snapshot_command_waits_for_a_new_snapshot() {
 
     server.stop();
     fixture.assert_fails("backup snapshot $URL --timeout 1s", &["no snapshot has appeared"]);
-    assert_eq!(entries(&fixture.dir.join("store/control")).len(), 1, "only the claim is left");
+    let records = entries(&fixture.dir.join("store/control"));
+    assert!(!format!("{records:?}").contains("request_snapshot"), "{records:?}");
 }
 
 #[test]
@@ -150,7 +248,7 @@ fn lost_bind_mount_fails_the_backup_even_after_a_restart() {
 
     let mut launch = fixture.member("data");
     let server = launch.start();
-    wait_for_age_zero(&server);
+    wait_until_healthy(&fixture, &server);
 
     drop(mount);
     expect_log(&server, "no longer mounted");
@@ -160,5 +258,5 @@ fn lost_bind_mount_fails_the_backup_even_after_a_restart() {
     expect_log(&server, "no longer mounted");
 
     let _mount = SmallDisk::bind(&volume, &store).unwrap();
-    wait_for_age_zero(&server);
+    wait_until_healthy(&fixture, &server);
 }

@@ -107,7 +107,12 @@ impl Fixture {
 
     /// Configures a single member that uploads frequently.
     fn member(&self, name: &str) -> Launch {
-        self.backed_up(self.plain(name)).with_flags(&["--backup-interval=50ms"])
+        self.often(self.plain(name))
+    }
+
+    /// Makes a member upload frequently.
+    fn often(&self, launch: Launch) -> Launch {
+        self.backed_up(launch).with_flags(&["--backup-interval=50ms"])
     }
 
     /// Runs etcdctl in the working directory. `$URL` in `line` stands for the store.
@@ -137,12 +142,17 @@ impl Fixture {
         serde_json::from_str(&self.etcdctl(&format!("{line} -w json"))).unwrap()
     }
 
-    /// Asserts that a command fails with an error that contains all of `texts`.
     #[track_caller]
     fn assert_fails(&self, line: &str, texts: &[&str]) {
+        self.assert_exits(1, line, texts);
+    }
+
+    /// Asserts that a command exits with `code` and an error that contains all of `texts`.
+    #[track_caller]
+    fn assert_exits(&self, code: i32, line: &str, texts: &[&str]) {
         let output = self.try_etcdctl(line);
         let has_texts = texts.iter().all(|text| output.err.contains(text));
-        assert!(output.code == Some(1) && has_texts, "{line}: expected {texts:?} in {output:?}");
+        assert!(output.code == Some(code) && has_texts, "{line}: expected {texts:?} in {output:?}");
     }
 
     fn timelines(&self) -> Vec<Value> {
@@ -181,11 +191,15 @@ impl Fixture {
         self.plain("inspect").start()
     }
 
-    /// Returns the `snapshots` or `changes` of the newest timeline in a directory, oldest first.
+    /// Returns the value of the key `k` after a restore with `flags`.
+    fn restored_value(&self, flags: &str) -> String {
+        self.on(&self.inspect(flags), "get k --print-value-only").trim().to_owned()
+    }
+
+    /// Returns the `snapshots` or `changes` in a directory, oldest first.
     fn objects(&self, kind: &str) -> Vec<PathBuf> {
-        let mut directories = entries(&self.dir.join("store"));
-        directories.retain(|directory| directory.join("snapshots").exists());
-        entries(&directories.pop().unwrap().join(kind))
+        let files = |path: PathBuf| if path.is_dir() { entries(&path) } else { vec![path] };
+        entries(&self.dir.join("store").join(kind)).into_iter().flat_map(files).collect()
     }
 
     /// Runs the first shell block under a heading of a document, and returns its output.
@@ -223,6 +237,16 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 
 fn metric(server: &Server, name: &str) -> f64 {
     scrape::value(&http::get(&server.client_address(), "/metrics").1, name).unwrap()
+}
+
+/// Waits until `server` reports that all its changes can be restored.
+fn wait_until_healthy(fixture: &Fixture, server: &Server) {
+    let revision = fixture.revision(server) as f64;
+    wait_until("a healthy backup", || {
+        let is_healthy = metric(server, "oxetcd_backup_restorable_revision") == revision
+            && metric(server, "oxetcd_backup_age_seconds") == 0.0;
+        is_healthy.then_some(())
+    });
 }
 
 #[track_caller]

@@ -11,7 +11,7 @@ mod leases;
 mod membership;
 mod priority;
 mod proxies;
-mod repair;
+pub mod repair;
 mod replicas;
 mod replication;
 mod rolling;

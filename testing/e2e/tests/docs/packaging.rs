@@ -222,6 +222,7 @@ fn image_names_include_a_registry() {
         ("contrib/kubernetes/kubeadm-config.yaml", "imageRepository: "),
         ("contrib/kubernetes/statefulset.yaml", "image: "),
         ("contrib/kubernetes/static-pod.yaml", "image: "),
+        ("contrib/kubernetes/backup-verify.yaml", "image: "),
     ] {
         let content = read_source(file);
         let found = content.lines().filter_map(|line| line.trim_start().strip_prefix(marker));
@@ -667,6 +668,7 @@ fn kubernetes_examples_parse_and_use_valid_flags() {
         ("static-pod.yaml", 1, &["Pod"]),
         ("statefulset.yaml", 1, &["Service", "Service", "PodDisruptionBudget", "StatefulSet"]),
         ("servicemonitor.yaml", 0, &["ServiceMonitor"]),
+        ("backup-verify.yaml", 0, &["CronJob"]),
     ] {
         let source = read_source(&format!("contrib/kubernetes/{file}"));
         let documents: Vec<Value> = yaml_serde::Deserializer::from_str(&source)

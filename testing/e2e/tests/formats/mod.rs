@@ -13,7 +13,6 @@ use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use serde_json::{Value, json};
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 
 const RELEASE: &str = "testing/e2e/testdata/v0.1.0";
@@ -24,6 +23,8 @@ const HASH: u32 = 539_861_362;
 const DIGEST: u64 = 536_847_370_811_799_968;
 const LINEAGE: u64 = 0x1_c23a_f5b9;
 const TIMELINE: &str = "0001-cdf818194e3a8c32-44ff1f7d";
+/// The record after which the release neither uploads nor restores.
+const BARRIER: &str = "4294967295-ffffffffffffffff-ffffffff_promoted_4294967295_4294967295";
 /// The only sample in `revision.ages`.
 const SAMPLED_REVISION: i64 = 5;
 const SAMPLED_AGE_MS: u64 = 12_300;
@@ -63,24 +64,6 @@ impl Files {
     fn backup(&self, command: &str, name: &str, flags: &str) -> Value {
         let line = format!("backup {command} file://{} {flags} -w json", self.path(name));
         serde_json::from_str(&Etcdctl::new("unused:2379").ok(&line)).unwrap()
-    }
-
-    /// Starts the member with its backup, writes revision 8, and waits until that can be restored.
-    /// Returns the timelines.
-    fn continue_backup(&self) -> Value {
-        let url = format!("--backup-url=file://{}", self.path("plain"));
-        let (_server, etcdctl) = self.start("data", &[&url, "--backup-interval=100ms"]);
-        etcdctl.ok("put color yellow");
-
-        let timelines = wait_until("the upload of revision 8", || {
-            let timelines = self.backup("list", "plain", "");
-            let newest_window = timelines.as_array()?.last()?["restorable"].as_array()?.last()?;
-            let is_uploaded = newest_window["to"]["revision"] == 8;
-            is_uploaded.then_some(timelines)
-        });
-
-        assert_eq!(self.backup("verify", "plain", "")["hash"], hash_kv(&etcdctl));
-        timelines
     }
 }
 
@@ -152,27 +135,25 @@ fn plain_and_encrypted_backups_are_restored() {
 }
 
 #[test]
-fn member_that_was_upgraded_in_place_continues_its_timeline() {
+fn upgraded_member_continues_its_backup_and_locks_out_the_old_release() {
     let files = Files::extract();
-    let name = "data/member/backup.timeline";
-    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
-    let directory = fs::metadata(files.path("data/member")).unwrap();
-    let location = format!("{} {} {}", boot_id.trim(), directory.dev(), directory.ino());
-    fs::write(files.path(name), files.read(name).replace("BOOT_ID DEVICE INODE", &location))
-        .unwrap();
+    let url = format!("--backup-url=file://{}", files.path("plain"));
+    let (_server, etcdctl) = files.start("data", &[&url, "--backup-interval=100ms"]);
+    etcdctl.ok("put color yellow");
 
-    let timelines = files.continue_backup();
+    let timelines = wait_until("the upload of revision 8", || {
+        let timelines = files.backup("list", "plain", "");
+        let newest_window = timelines[0]["restorable"].as_array()?.last()?;
+        (newest_window["to"]["revision"] == 8).then_some(timelines)
+    });
 
     assert_eq!(timelines.as_array().unwrap().len(), 1, "{timelines}");
-    assert_eq!(timelines[0]["timeline"], TIMELINE);
-}
-
-#[test]
-fn member_that_was_upgraded_with_a_reboot_supersedes_its_timeline() {
-    let timelines = Files::extract().continue_backup();
-
-    assert_eq!(timelines[0]["role"], "superseded", "{timelines}");
-    assert_eq!(timelines[1]["role"], "current", "{timelines}");
+    assert_eq!(files.backup("verify", "plain", "")["hash"], hash_kv(&etcdctl));
+    let earlier = files.backup("verify", "plain", &format!("--timeline {TIMELINE} --to 5"));
+    assert_eq!(earlier["hash"], HASH_AT_5);
+    wait_until("the barrier", || {
+        files.0.join("plain/control").join(BARRIER).exists().then_some(())
+    });
 }
 
 /// The fingerprint covers every field of every limit. The doctor compares it between members.

@@ -8,7 +8,7 @@ use api::{ClusterId, Revision, Term};
 use archive::format::{self, AuthKeys, ChangeReader, ReadKeys};
 use archive::restore::{self, Backup, Observer, Request};
 use archive::upload::Retention;
-use archive::{Kind, Link, Object, Role, SimStore, TimeRange, Timeline, names};
+use archive::{Graph, Kind, Object, Parent, Role, Secret, SimStore, TimeRange, Timeline, names};
 use backup::keys::{self, Identities};
 use prost::Message as _;
 use std::io;
@@ -38,10 +38,27 @@ const LISTING: &str = "\
     control/0002-cdf818194e3a8c32-0000cafe_promoted_1_3\n\
     6\n2026-01-31T13:00:02+01:00\nlatest";
 
+/// A backup of a cluster that was restored, and of a copy that was dropped.
+const FORKED_LISTING: &str = "\
+    snapshots/term2-cdf818194e3a8c32-0000000a_00000000000000000004-rev1-term2-00000001-\
+    000000000000000a-0000000a-20260131T120001.000Z-20260131T120001.000Z-up9-00000000-full.db.zst\n\
+    changes/term3-cdf818194e3a8c32-0000000b/00000000000000000009-rev5-term3-00000001-\
+    000000000000000b-0000000b-20260131T120001.500Z-20260131T120002.000Z-up9-00000000-\
+    from4.000000000000000a.pb.zst\n\
+    snapshots/term2-cdf818194e3a8c33-0000000c_00000000000000000003-rev7-term2-00000001-\
+    000000000000000c-0000000c-20260131T120005.000Z-20260131T120005.000Z-up19-00000000-full.db.zst\n\
+    control/term3-cdf818194e3a8c32-0000000b_continues_term2-cdf818194e3a8c32-0000000a_4_\
+    000000000000000a\n\
+    control/term2-cdf818194e3a8c33-0000000c_restores_term2-cdf818194e3a8c32-0000000a_4_\
+    000000000000000c_cdf818194e3a8c32_4\n\
+    control/term3-cdf818194e3a8c32-0000000b_live_9\n\
+    control/term2-cdf818194e3a8c33-0000000c_promoted-over_term3-cdf818194e3a8c32-0000000b_9_1\n\
+    1\n2026-01-31T12:00:01Z\nlatest";
+
 pub const NAMES: Target = Target {
     name: "backup-names",
     dictionary: &["\n", "-", "_", "0", "9", ".age", "from", "09223372036854775807"],
-    corpus: || texts(&[LISTING]),
+    corpus: || texts(&[LISTING, FORKED_LISTING]),
     run: |input| use_listing(&String::from_utf8_lossy(input)),
     ..EMPTY
 };
@@ -61,20 +78,27 @@ fn use_listing(text: &str) -> bool {
     let inventory = &backup.inventory;
 
     for target in text.lines().filter_map(|line| checked_ok(names::parse_target(line))) {
-        let request = Request { target, timeline: String::new(), keys: ReadKeys::default() };
+        let request = Request {
+            target,
+            timeline: String::new(),
+            keys: ReadKeys::default(),
+            ignores_auth: false,
+        };
         checked_ok(backup.choose(&request));
     }
 
-    let roles = inventory.roles();
+    let graph = Graph::new(inventory);
+    let roles = &graph.roles;
     assert!(roles.values().filter(|role| **role == Role::Current).count() <= 1);
     for (timeline, catalog) in &inventory.catalogs {
         let bumped = restore::revision_after_restore(1 << 41, inventory, *timeline);
         assert!(catalog.tip().is_some_and(|tip| tip.end.revision < bumped));
 
         let retention = Retention { cutoff_ms: u64::MAX, cutoff_uptime_ms: u64::MAX };
-        let needed = catalog.newest_plan().map(|plan| plan.objects()).unwrap_or_default();
-        for kept in retention.boundaries(inventory, *timeline) {
-            let expired = retention.expired(inventory, *timeline, &kept).objects;
+        let needed =
+            graph.catalog(*timeline).newest_plan().map(|plan| plan.objects()).unwrap_or_default();
+        for kept in retention.boundaries(&graph, *timeline) {
+            let expired = retention.expired(&graph, &kept).objects;
             assert!(expired.iter().all(|object| !needed.contains(object)));
         }
     }
@@ -105,11 +129,11 @@ pub const OBJECTS: Target = Target {
         let seal = |key: &str| {
             let recipient = (!key.is_empty()).then(|| key.to_owned());
             let keys = keys::for_writing(recipient.as_slice(), "").expect("valid key");
-            let path = names::object(&object(!key.is_empty(), 0));
+            let object = object(!key.is_empty(), 0);
 
             let mut stored = Vec::new();
             let sealed =
-                format::seal(&mut stored, &path, &keys, &mut |out| out.write_all(&changes()));
+                format::seal(&mut stored, &object, 1, &keys, &mut |out| out.write_all(&changes()));
             sealed.map(|()| stored).expect("writing to memory cannot fail")
         };
         ["", PUBLIC_KEY].map(seal).into()
@@ -131,12 +155,17 @@ pub const OBJECTS: Target = Target {
 /// Describes the change file that [`changes`] is the payload of.
 fn object(is_encrypted: bool, size: u64) -> Object {
     Object {
-        end: point(4),
-        timeline: Timeline { number: 1, cluster_id: ClusterId(1), nonce: 1 },
+        end: Secret::PUBLIC.name(point(4)),
+        timeline: Timeline {
+            is_legacy: false,
+            number: 2,
+            cluster_id: ClusterId(1),
+            hash: 1,
+            fork: 0,
+        },
         time: TimeRange::default(),
-        kind: Kind::Changes(Link::to(point(1))),
+        kind: Kind::Changes(Parent::of(Secret::PUBLIC.name(point(1)))),
         uptime_ms: 0,
-        term_hash: 0,
         key_id: is_encrypted.into(),
         is_encrypted,
         size,
@@ -145,7 +174,7 @@ fn object(is_encrypted: bool, size: u64) -> Object {
 
 fn point(revision: i64) -> Point {
     let position = revision as u64 + 5;
-    Point { position, revision: Revision(revision), term: Term(2), fingerprint: 7 }
+    Point { position, revision: Revision(revision), term: Term(2), fingerprint: 7, digest: 7 }
 }
 
 pub const CHANGES: Target = Target {

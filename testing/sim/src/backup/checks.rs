@@ -1,11 +1,14 @@
 //! Restores the backup, and compares the result with the log of production's states.
 
-use super::cluster::{DB, Image, State, new_disk};
+use super::cluster::{Image, State, new_disk};
+use super::replica::DB;
 use super::world::{LogEntry, STEP_MS, World};
 use api::{MemberId, Revision};
-use archive::output::{self, DataDir};
-use archive::restore::{Backup, Observer, REVISION_LIMIT, Request, Target};
-use archive::{Error, Inventory, Role, names};
+use archive::output;
+use archive::restore::{
+    Backup, Bootstrap, Bootstrapped, Observer, REVISION_LIMIT, Request, Target,
+};
+use archive::{Error, Graph, Inventory, Role, names};
 use disk::{Crash, SharedDisk, SimDisk};
 use member::{InitialCluster, InitialMember, Layout};
 use std::path::Path;
@@ -25,10 +28,10 @@ fn load(disk: &SharedDisk, path: &Path) -> Result<(Revision, State), String> {
 /// Returns whether the names in `inventory` show that `revision` can be restored. A retired
 /// timeline does not count, because its revisions are not production's.
 fn covers(inventory: &Inventory, revision: Revision) -> bool {
-    let mut roles = inventory.roles();
-    roles.retain(|_, role| *role != Role::Retired);
+    let graph = Graph::new(inventory);
+    let kept = graph.roles.iter().filter(|(_, role)| **role != Role::Retired);
 
-    let mut windows = roles.keys().flat_map(|timeline| inventory.history(*timeline).0.windows());
+    let mut windows = kept.flat_map(|(timeline, _)| graph.catalog(*timeline).windows());
     windows.any(|window| (window.first.end.revision..=window.last.end.revision).contains(&revision))
 }
 
@@ -43,7 +46,12 @@ fn target_kind(target: Target) -> &'static str {
 
 impl World {
     fn request(&self, target: Target) -> Request {
-        Request { target, timeline: String::new(), keys: self.flags.keys.for_reading() }
+        Request {
+            target,
+            timeline: String::new(),
+            keys: self.flags.keys.for_reading(),
+            ignores_auth: false,
+        }
     }
 
     fn open_backup(&self) -> Backup {
@@ -77,17 +85,15 @@ impl World {
     /// Restores `target`, and checks the result. Returns whether there was one.
     pub fn check_restore(&mut self, target: Target) -> Result<bool, String> {
         let is_unknowable = matches!(target, Target::Time(ms) if self.unknowable.contains(&ms));
-        if self.is_captured || is_unknowable {
+        if self.is_tainted || is_unknowable {
             return Ok(false);
         }
 
         // A restore may refuse, unless the leader has reported the latest state as restorable.
-        // The leader needs a moment to object to a rehearsal's claim.
         let backup = self.open_backup();
         let must_succeed = target == Target::Latest
             && self.is_healthy()
-            && self.true_ms >= self.unchecked_until_ms
-            && backup.inventory.pending_replacement().is_none();
+            && self.true_ms >= self.unchecked_until_ms;
 
         let request = self.request(target);
         let disk = new_disk(0).shared();
@@ -109,8 +115,24 @@ impl World {
         };
         self.count(&format!("restores by {kind}"));
 
-        // The result must be one of the states that production had at the target.
         let (revision, state) = load(&disk, &restored.path)?;
+        if target == Target::Latest {
+            let checked = self.oracle.borrow().check_latest(revision, &state);
+            checked.inspect_err(|_| self.trace(|| self.store.paths().join("\n")))?;
+        }
+
+        // Beside a rival, any cluster's state will do, unless production reports health.
+        if self.has_rivals && !must_succeed {
+            let is_known = !self.oracle.borrow().find(revision, &state).is_empty();
+            let is_other_revision =
+                matches!(target, Target::Revision(wanted) if wanted != revision);
+            if !is_known || is_other_revision {
+                return Err(format!("the restore to {target:?} has given {}", restored.choice));
+            }
+            return Ok(true);
+        }
+
+        // The result must be one of the states that production had at the target.
         let expected = self.expected(target, must_succeed);
         let is_restored_state =
             |entry: &&LogEntry| entry.revision == revision && entry.state == state;
@@ -160,7 +182,7 @@ impl World {
 
     /// Checks that a restore of the latest state has exactly production's state.
     pub fn check_complete(&mut self) -> Result<(), String> {
-        let (disk, _) =
+        let (disk, ..) =
             self.restore_member(Target::Latest, new_disk(0)).map_err(|e| e.to_string())?;
         let (_, restored) = load(&disk.shared(), Path::new(DB))?;
 
@@ -169,6 +191,24 @@ impl World {
             return Err(format!(
                 "an idle cluster has {expected:?}, but its backup has {restored:?}"
             ));
+        }
+        Ok(())
+    }
+
+    /// Checks that the timeline with this `name` can be restored to production's last state.
+    pub fn check_timeline(&mut self, name: &str) -> Result<(), String> {
+        let backup = self.open_backup();
+        let request = Request { timeline: name.to_owned(), ..self.request(Target::Latest) };
+        let disk = new_disk(0).shared();
+
+        let restored = backup
+            .choose(&request)
+            .and_then(|choice| backup.restore(&request, choice, &disk, Path::new("/"), &Quiet))
+            .map_err(|e| format!("production's last state is lost: {e}"))?;
+
+        let (_, state) = load(&disk, &restored.path)?;
+        if state != self.log.last().expect("the log is never empty").state {
+            return Err(format!("{} is not production's last state", restored.choice));
         }
         Ok(())
     }
@@ -192,25 +232,30 @@ impl World {
     }
 
     /// Creates a member's data directory on `disk`, as `--restore-url` does.
-    fn restore_member(
+    pub fn restore_member(
         &self,
         target: Target,
         disk: SimDisk,
-    ) -> Result<(SimDisk, InitialCluster), Error> {
-        let backup = self.open_backup();
-        let request = self.request(target);
-        let choice = backup.choose(&request)?;
-
-        let shared = disk.shared();
-        let output = DataDir::prepare(&shared, Path::new("/data"), None)?;
-        let restored = backup.restore(&request, choice, &shared, output.staging(), &Quiet)?;
-        backup.bump_revision(&restored, self.true_ms, &Quiet)?;
-
+    ) -> Result<(SimDisk, InitialCluster, Revision), Error> {
         let peer_urls = vec!["http://m:2380".to_owned()];
-        let member = InitialMember { id: MemberId::NONE, name: "m".to_owned(), peer_urls };
-        let wal = wal::WalOptions { segment_bytes: 16 << 10, ..Default::default() };
-        let cluster = output.finish(restored.choice.timeline, vec![member], self.true_ms, wal)?;
-        Ok((disk, cluster))
+        let bootstrap = Bootstrap {
+            request: &self.request(target),
+            allows_empty: false,
+            disk: &disk.shared(),
+            data_dir: Path::new("/data"),
+            wal_dir: None,
+            wal: wal::WalOptions { segment_bytes: 16 << 10, ..Default::default() },
+            members: vec![InitialMember { id: MemberId::NONE, name: "m".to_owned(), peer_urls }],
+            now_ms: &|| self.true_ms,
+            random: self.true_ms,
+        };
+
+        match bootstrap.run(&self.open_backup(), &Quiet, |_| false)? {
+            Bootstrapped::Restored { cluster, choice, .. } => {
+                Ok((disk, cluster, choice.point.revision))
+            }
+            other => unreachable!("a restore that does not wait has given {other:?}"),
+        }
     }
 
     /// Returns the files of a cluster that is restored to `target`, unless the restore refuses.
@@ -218,23 +263,30 @@ impl World {
         if !self.check_restore(target)? {
             return Ok(None);
         }
-        let (disk, cluster) =
-            self.restore_member(target, new_disk(0)).map_err(|e| e.to_string())?;
+        let (disk, cluster, restored) = match self.restore_member(target, new_disk(0)) {
+            Err(error) if error.to_string().contains("was already restored to") => return Ok(None),
+            result => result.map_err(|e| e.to_string())?,
+        };
 
         let store = Store::open(disk.fork().shared(), Path::new(DB), store::Options::default());
         let mut store = store.map_err(|e| e.to_string())?;
-        let revision = store.publish().0.revision();
+        let (applied, _) = store.publish();
+        let revision = applied.revision();
         let issued = self.log.iter().map(|entry| entry.revision).max().unwrap_or_default();
         if revision <= issued || revision >= REVISION_LIMIT {
             return Err(format!("a cluster that has issued {issued} is restored at {revision}"));
         }
 
-        Ok(Some(Image::new(disk, cluster.cluster_id, store.origin())))
+        // The operator has chosen this state in place of all later ones.
+        let mut oracle = self.oracle.borrow_mut();
+        let state = oracle.find(restored, &State::of(&applied)).first().copied();
+        oracle.drop_all_but(state);
+        Ok(Some(Image { state, ..Image::new(disk, cluster.cluster_id, store.origin()) }))
     }
 
     /// Crashes a restore of `target` into a data directory at each of its disk operations.
     pub fn check_crashed_data_dirs(&mut self, target: Target) -> Result<(), String> {
-        let Ok((disk, _)) = self.restore_member(target, new_disk(0)) else { return Ok(()) };
+        let Ok((disk, ..)) = self.restore_member(target, new_disk(0)) else { return Ok(()) };
         let operations = disk.operations();
         let expected = load(&disk.shared(), Path::new(DB))?;
         let layout = Layout::new(Path::new("/data"), None);

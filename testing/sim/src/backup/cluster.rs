@@ -1,27 +1,29 @@
 //! A cluster without raft: one state machine, and an uploader for each member.
 
 use super::keys::Keys;
+use super::oracle::{Oracle, StateId};
+use super::replica::{DB, Replica};
 use super::source::{self, Instant};
 use crate::rng::Rng;
 use api::pb::authpb::UserAddOptions;
 use api::pb::etcdserverpb as pb;
 use api::raft::Entry;
-use api::{ClusterId, Identity, Lineage, LogIndex, MemberId, Revision, Term};
-use archive::upload::{Config, Confirmation, Notice, Outcome, Status, Task, TaskKind, Uploader};
-use archive::{Error, Now, Period, Timeline};
+use api::{ClusterId, Identity, Lineage, LogIndex, LogPosition, MemberId, Revision, Term};
+use archive::upload::{Config, Confirmation, Facts, Notice, Outcome, Status};
+use archive::upload::{Task, TaskKind, Uploader};
+use archive::{Error, Now, Period, Secret, Timeline};
 use bytes::Bytes;
 use disk::{SimDisk, SimOptions};
-use member::Provenance;
+use member::restore::Alarms;
+use member::status::MemberStatus;
+use member::{Provenance, TermSpan};
 use prost::Message as _;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::rc::Rc;
+use store::Applied;
 use store::capture::Point;
-use store::{Applied, Store};
-
-/// The path of the database on a cluster's disk.
-pub const DB: &str = "/data/member/snap/db";
 
 /// What a client can see of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,13 +59,22 @@ pub fn new_disk(seed: u64) -> SimDisk {
 pub struct Image {
     pub disk: SimDisk,
     pub provenance: Provenance,
+    /// The state from which the data on `disk` derives.
+    pub state: Option<StateId>,
+    /// The secret of each member, as far as it has one.
+    pub secrets: Vec<Secret>,
 }
 
 impl Image {
     /// Returns the files of a cluster whose history begins with the database on `disk`, if any.
     pub fn new(disk: SimDisk, cluster_id: ClusterId, origin: Lineage) -> Image {
         let identity = Identity { cluster_id, member_id: MemberId(1) };
-        Image { disk, provenance: Provenance::new(identity, origin) }
+        Image {
+            disk,
+            provenance: Provenance::new(identity, origin),
+            state: None,
+            secrets: Vec::new(),
+        }
     }
 }
 
@@ -80,8 +91,12 @@ pub struct Process {
     uploader: Uploader,
     /// The true time at which it started.
     started_ms: u64,
-    /// The timeline that it has saved in its data directory.
-    saved: Option<Timeline>,
+    pub secret: Secret,
+    pub keys: Keys,
+    /// The timeline that it has last reported.
+    timeline: Option<Timeline>,
+    /// The member's own data, if that differs from the cluster's.
+    wrong_replica: Option<Replica>,
     pub running: Vec<Task>,
     /// Results that are on their way back from the store.
     pub finished: Vec<(TaskKind, Result<Outcome, Error>)>,
@@ -90,9 +105,17 @@ pub struct Process {
 /// A running cluster.
 pub struct Cluster {
     pub flags: Flags,
-    disk: SimDisk,
-    store: Store,
-    pub applied: Arc<Applied>,
+    pub replica: Replica,
+    oracle: Rc<RefCell<Oracle>>,
+    /// The state at each position since the cluster started.
+    states: BTreeMap<u64, StateId>,
+    /// Whether an operator has chosen to drop whatever it uploads.
+    pub is_dropped: bool,
+    /// Whether its members have different data, and no quorum has decided between them.
+    pub is_disputed: bool,
+    /// The data that snapshots contain, if it is not what the members' digests describe.
+    pub snapshot_replica: Option<Replica>,
+    secrets: Vec<Secret>,
     provenance: Provenance,
     term: Term,
 
@@ -106,19 +129,21 @@ pub struct Cluster {
 
 impl Cluster {
     /// Loads a copy of `image`. It has no uploaders yet.
-    pub fn open(image: &Image, flags: Flags, true_ms: u64) -> Cluster {
-        let disk = image.disk.fork();
-        let options = store::Options { capture_writes: true, ..store::Options::default() };
-        disk.shared().create_dir_all(disk::parent_dir(Path::new(DB)), 0o700).expect("no faults");
-        let mut store = Store::open(disk.shared(), Path::new(DB), options).expect("no faults");
+    pub fn open(image: &Image, flags: Flags, oracle: Rc<RefCell<Oracle>>, true_ms: u64) -> Cluster {
+        let replica = Replica::open(&image.disk);
+        let applied = &replica.applied;
+        let state = oracle.borrow_mut().add(image.state, applied.revision(), State::of(applied));
 
-        let (applied, _) = store.publish();
         Cluster {
             flags,
-            disk,
-            store,
             term: applied.term().max(Term(1)),
-            applied,
+            states: BTreeMap::from([(applied.index().0, state)]),
+            replica,
+            oracle,
+            is_dropped: false,
+            is_disputed: false,
+            snapshot_replica: None,
+            secrets: image.secrets.clone(),
             provenance: image.provenance.clone(),
             processes: Vec::new(),
             leader: 0,
@@ -127,27 +152,28 @@ impl Cluster {
         }
     }
 
-    /// Starts all uploaders, each with the timeline that it has `saved`, and elects a leader.
-    pub fn start(&mut self, rng: &mut Rng, saved: &[Option<Timeline>]) {
-        self.processes.clear();
-        for member in 0..self.flags.members {
-            let process = self.new_process(rng, saved.get(member).copied().flatten());
-            self.processes.push(process);
-        }
-
+    /// Starts or restarts all uploaders, and elects a leader.
+    pub fn start(&mut self, rng: &mut Rng) {
+        self.resume(rng);
         self.elect(rng);
         self.publish(rng);
     }
 
-    /// Returns the timeline that each member has saved.
-    pub fn saved(&self) -> Vec<Option<Timeline>> {
-        self.processes.iter().map(|process| process.saved).collect()
+    /// Starts or restarts all uploaders in the present term.
+    pub fn resume(&mut self, rng: &mut Rng) {
+        let mut secrets = std::mem::take(&mut self.secrets);
+        secrets.extend(self.processes.drain(..).map(|process| process.secret));
+
+        for member in 0..self.flags.members {
+            let process = self.new_process(rng, secrets.get(member).copied(), self.flags.keys);
+            self.processes.push(process);
+        }
     }
 
-    /// Restarts one member. If `keeps_proof` is not set, its machine has rebooted.
-    pub fn restart(&mut self, rng: &mut Rng, member: usize, keeps_proof: bool) {
-        let saved = if keeps_proof { self.processes[member].saved } else { None };
-        self.processes[member] = self.new_process(rng, saved);
+    /// Restarts one member with the right data and these `keys`.
+    pub fn restart(&mut self, rng: &mut Rng, member: usize, keeps_secret: bool, keys: Keys) {
+        let secret = keeps_secret.then_some(self.processes[member].secret);
+        self.processes[member] = self.new_process(rng, secret, keys);
 
         if member == self.leader {
             self.elect(rng);
@@ -155,21 +181,42 @@ impl Cluster {
         self.publish(rng);
     }
 
-    fn new_process(&mut self, rng: &mut Rng, saved: Option<Timeline>) -> Process {
-        self.flush();
+    /// Restarts `member` with a wrong value in its newest record, and makes it the leader.
+    pub fn restart_wrong(&mut self, rng: &mut Rng, member: usize) {
+        let wrong = self.replica.corrupted();
+        let Process { secret, keys, .. } = self.processes[member];
+
+        let uploader = self.new_uploader(rng, keys, &wrong.applied);
+        let process = self.new_process(rng, Some(secret), keys);
+        self.processes[member] = Process { uploader, wrong_replica: Some(wrong), ..process };
+        self.elect_member(member);
+    }
+
+    fn new_uploader(&self, rng: &mut Rng, keys: Keys, applied: &Applied) -> Uploader {
         let config = Config {
             cluster_id: self.id(),
             nonce: rng.next_u64() as u32,
-            key_id: self.flags.keys.for_writing().id(),
+            key_id: keys.for_writing().id(),
+            may_follow_encrypted: keys.encryption != 0,
             ..self.flags.config.clone()
         };
 
         // A member does not know the fingerprint of the database that it starts with.
-        let base = Point { fingerprint: 0, ..self.applied.point() };
+        Uploader::new(config, Point { fingerprint: 0, ..applied.point() })
+    }
+
+    fn new_process(&mut self, rng: &mut Rng, secret: Option<Secret>, keys: Keys) -> Process {
+        self.replica.flush();
+        let mut random = Secret::PUBLIC;
+        random.0[..8].copy_from_slice(&rng.next_u64().to_le_bytes());
+
         Process {
-            uploader: Uploader::new(config, base, saved),
+            uploader: self.new_uploader(rng, keys, &self.replica.applied),
             started_ms: self.true_ms,
-            saved,
+            secret: secret.unwrap_or(random),
+            keys,
+            timeline: None,
+            wrong_replica: None,
             running: Vec::new(),
             finished: Vec::new(),
         }
@@ -180,7 +227,18 @@ impl Cluster {
     }
 
     pub fn revision(&self) -> Revision {
-        self.applied.revision()
+        self.replica.applied.revision()
+    }
+
+    /// Returns the state at `position`, or the first one if that is before the cluster's start.
+    pub fn state_at(&self, position: u64) -> StateId {
+        let state = self.states.range(..=position).next_back().or(self.states.first_key_value());
+        *state.expect("the first state is known").1
+    }
+
+    /// Returns whether the leader has wrong data.
+    pub fn has_wrong_leader(&self) -> bool {
+        self.processes[self.leader].wrong_replica.is_some()
     }
 
     /// Returns the clocks of a member.
@@ -199,28 +257,48 @@ impl Cluster {
 
     /// Returns the leader's timeline.
     pub fn timeline(&self) -> Option<Timeline> {
-        self.processes[self.leader].saved
+        self.processes[self.leader].timeline
     }
 
     /// Returns a copy of the files.
     pub fn image(&mut self) -> Image {
-        self.flush();
-        Image { disk: self.disk.fork(), provenance: self.provenance.clone() }
+        Image {
+            disk: self.replica.disk(),
+            provenance: self.provenance.clone(),
+            state: Some(self.state_at(u64::MAX)),
+            secrets: self.processes.iter().map(|process| process.secret).collect(),
+        }
     }
 
-    fn flush(&mut self) {
-        if let Some(mut flush) = self.store.freeze() {
-            flush.run(&|_| ()).expect("no faults");
-            self.store.finish_flush(flush).expect("no faults");
-        }
-        self.applied = self.store.publish().0;
+    /// Returns the files of a new cluster that is recovered from this one's data.
+    pub fn recovered(&mut self, rng: &mut Rng) -> Image {
+        let terms = self.provenance.history.terms(self.position());
+        self.replica.store.set_former_terms(TermSpan::encode(&terms));
+        let disk = self.replica.disk();
+
+        let bumped = self.revision() + 1_000_000_000;
+        bolt::Db::open(disk.shared(), Path::new(DB), bolt::Options::default())
+            .and_then(|db| member::restore::rewrite_database(&db, &[], Some(bumped), Alarms::Drop))
+            .expect("no faults");
+
+        let image = Image::new(disk, self.id().related(rng.next_u64()), Lineage::EMPTY);
+        Image { state: Some(self.state_at(u64::MAX)), ..image }
+    }
+
+    fn position(&self) -> LogPosition {
+        LogPosition { term: self.replica.applied.term(), index: self.replica.applied.index() }
     }
 
     // ---- The log ----
 
     /// Begins a new term with a random leader.
     pub fn elect(&mut self, rng: &mut Rng) {
-        self.leader = rng.below(self.processes.len() as u64) as usize;
+        self.elect_member(rng.below(self.processes.len() as u64) as usize);
+    }
+
+    /// Begins a new term with this `leader`.
+    pub fn elect_member(&mut self, leader: usize) {
+        self.leader = leader;
         self.term = Term(self.term.0 + 1);
         self.append(Bytes::new());
     }
@@ -276,18 +354,26 @@ impl Cluster {
     }
 
     fn append(&mut self, data: Bytes) {
-        let index = LogIndex(self.applied.index().0 + 1);
-        let entry = Entry { term: self.term, index, data, ..Entry::default() };
-        self.provenance.history.record_committed(self.applied.term(), std::slice::from_ref(&entry));
+        let last = self.position();
+        let entry = Entry { term: self.term, index: last.index + 1, data, ..Entry::default() };
+        self.provenance.history.record_committed(last.term, std::slice::from_ref(&entry));
 
-        self.store.apply(&entry).expect("the entry is valid");
-        self.applied = self.store.publish().0;
-        let deltas = self.store.take_deltas().encode();
+        let deltas = self.replica.apply(&entry);
+        if let Some(replica) = &mut self.snapshot_replica {
+            replica.apply(&entry);
+        }
+        let parent = Some(self.state_at(u64::MAX));
+        let state = State::of(&self.replica.applied);
+        let state = self.oracle.borrow_mut().add(parent, self.revision(), state);
+        self.states.insert(entry.index.0, state);
 
         for member in 0..self.processes.len() {
             let now = self.now(member);
             let leader_term = (member == self.leader).then_some(self.term);
-            self.processes[member].uploader.record_applied(now, leader_term, deltas.clone());
+            let Process { uploader, wrong_replica, .. } = &mut self.processes[member];
+
+            let deltas = wrong_replica.as_mut().map_or(deltas.clone(), |own| own.apply(&entry));
+            uploader.record_applied(now, leader_term, deltas);
         }
     }
 
@@ -307,28 +393,54 @@ impl Cluster {
 
         let notices = process.uploader.take_notices();
         for notice in &notices {
-            if let Notice::Timeline(timeline) = notice {
-                process.saved = Some(*timeline);
+            if let Notice::Standing(timeline, _) = notice {
+                process.timeline = Some(*timeline);
             }
         }
         notices
     }
 
-    /// Returns the cluster as a member's task of this `kind` sees it now.
-    pub fn source(&mut self, member: usize, kind: TaskKind) -> Instant {
-        let now = self.now(member);
-        let mut bytes = None;
-        if kind == TaskKind::Snapshot {
-            self.flush();
-            bytes = source::read_database(&self.applied);
+    /// Returns the cluster as `task` sees it now on `member`.
+    pub fn source(&mut self, rng: &mut Rng, member: usize, task: &Task) -> Instant {
+        if matches!(task, Task::Entry { .. }) {
+            self.publish(rng);
         }
 
-        let point = self.applied.db_snapshot_point();
+        // Among three or more members, a quorum has the right data.
+        let now = self.now(member);
+        let is_wrong = self.processes[member].wrong_replica.is_some();
+        let is_confirmed = self.processes.len() > 1 && !is_wrong && !self.is_disputed;
+        let status = MemberStatus {
+            provenance: self.provenance.clone(),
+            applied: self.position(),
+            confirmed: if is_confirmed { self.position().index } else { LogIndex(0) },
+            ..MemberStatus::default()
+        };
+        let secret = Cell::new(self.processes[member].secret);
+        let peer_secrets = self.processes.iter().map(|process| process.secret).collect();
+
+        let replica = self.processes[member].wrong_replica.as_mut().unwrap_or(&mut self.replica);
+        let mut database = None;
+        if task.kind() == TaskKind::Snapshot {
+            replica.flush();
+            let point = replica.applied.db_snapshot_point();
+            if let Some(other) = &mut self.snapshot_replica {
+                other.flush();
+            }
+
+            let contents = self.snapshot_replica.as_ref().unwrap_or(replica);
+            let bytes = source::read_database(&contents.applied);
+            database = bytes.map(|bytes| source::database(bytes, point, Period::at(now)));
+        }
+
+        let facts = Facts::of(&status, &replica.applied).expect("no faults");
         Instant {
             now,
-            confirmation: Confirmation { point: self.applied.point(), at: now },
-            provenance: self.provenance.clone(),
-            database: Cell::new(bytes.map(|bytes| source::database(bytes, point, Period::at(now)))),
+            confirmation: Confirmation { point: replica.applied.point(), at: now },
+            facts: Facts { is_disputed: self.is_disputed, ..facts },
+            secret,
+            peer_secrets,
+            database: Cell::new(database),
         }
     }
 }

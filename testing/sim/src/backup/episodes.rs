@@ -1,12 +1,10 @@
 //! What operators and faults do to a backup.
 
-use super::cluster::{Cluster, Image, new_disk};
 use super::keys::Keys;
-use super::world::{CLUSTER_ID, World};
-use api::Lineage;
+use super::world::World;
 use api::pb::leasepb::Lease;
 use archive::restore::Target;
-use archive::{Kind, Link, Object, Record, Role, Timeline, format, names};
+use archive::{Kind, Object, Parent, Record, Secret, format, names};
 use prost::Message as _;
 use std::collections::BTreeSet;
 use store::capture::{Delta, Point, Write};
@@ -26,8 +24,16 @@ const EPISODES: &[(&str, Episode)] = &[
     ("clock step", World::clock_step),
     ("copy", World::copy),
     ("rehearsal", World::rehearsal),
-    ("copy during downtime", World::copy_during_downtime),
-    ("rehearsal during downtime", World::rehearsal_during_downtime),
+    ("idle copy", World::idle_copy),
+    ("memory clone", World::memory_clone),
+    ("other cluster during downtime", World::other_during_downtime),
+    ("long downtime", World::long_downtime),
+    ("migration", World::migration),
+    ("leftover flag", World::leftover_flag),
+    ("recovery", World::recovery),
+    ("wrong leader", World::wrong_leader),
+    ("wrong snapshot", World::wrong_snapshot),
+    ("missing recipients", World::missing_recipients),
     ("disaster", World::disaster),
     ("empty cluster", World::empty_cluster),
     ("rollback", World::rollback),
@@ -39,6 +45,11 @@ const EPISODES: &[(&str, Episode)] = &[
 
 impl World {
     pub fn run_episodes(&mut self) -> Result<(), String> {
+        // A young cluster may restart before its followers have listed anything.
+        if self.rng.one_in(3) {
+            self.run_up_to(2000)?;
+            self.reboot()?;
+        }
         self.wait_for_health()?;
 
         for _ in 0..6 {
@@ -68,13 +79,13 @@ impl World {
         self.write_every = [0, 2, 2, 10, 40][self.rng.below(5) as usize];
     }
 
-    fn run_up_to(&mut self, max_ms: u64) -> Result<(), String> {
+    pub(super) fn run_up_to(&mut self, max_ms: u64) -> Result<(), String> {
         let duration_ms = self.rng.below(max_ms);
         self.run_for(duration_ms)
     }
 
     /// Waits without writes until production reports health.
-    fn wait_for_health(&mut self) -> Result<(), String> {
+    pub(super) fn wait_for_health(&mut self) -> Result<(), String> {
         let write_every = std::mem::take(&mut self.write_every);
         self.run_until("health", World::is_healthy)?;
 
@@ -83,12 +94,9 @@ impl World {
     }
 
     /// Stops the writes, and checks that the backup gets exactly the last state.
-    fn wait_until_complete(&mut self) -> Result<(), String> {
+    pub(super) fn wait_until_complete(&mut self) -> Result<(), String> {
         self.write_every = 0;
         self.run_for(self.unchecked_until_ms.saturating_sub(self.true_ms) + 2000)?;
-        self.wait_for_health()?;
-        self.run_for(2000)?;
-        self.run_until("an objection", |world| world.inventory().pending_replacement().is_none())?;
         self.wait_for_health()?;
 
         self.check_restore(Target::Latest)?;
@@ -96,7 +104,7 @@ impl World {
     }
 
     /// Makes one change that no other cluster has.
-    fn put(&mut self) {
+    pub(super) fn put(&mut self) {
         let production = self.production.as_mut().expect("production is running");
         production.put(&mut self.rng, "k0".into(), 0);
         self.log_state();
@@ -105,47 +113,8 @@ impl World {
     /// Restarts all of production's uploaders on the same machines.
     fn restart_in_place(&mut self) {
         let mut production = self.production.take().expect("production is running");
-        let saved = production.saved();
-
-        production.start(&mut self.rng, &saved);
+        production.start(&mut self.rng);
         self.production = Some(production);
-    }
-
-    /// Does what the leader's log advises: promotes production's timeline.
-    fn promote_production(&mut self) -> Result<(), String> {
-        self.run_until("a conflict", |world| world.production().status().has_conflict)?;
-        let timeline = self.production().timeline().ok_or("the leader has no timeline")?;
-
-        self.promote(timeline);
-        self.wait_for_health()
-    }
-
-    fn promote(&mut self, timeline: Timeline) {
-        let promotion = self.inventory().promote(timeline);
-        promotion.put(&*self.store).expect("the store is up");
-    }
-
-    /// Runs a cluster other than production for a while. Half of them keep running.
-    fn run_other(&mut self, image: &Image) -> Result<(), String> {
-        let mut other = self.start(image);
-        other.put(&mut self.rng, "k0".into(), 0);
-        self.others.push(other);
-
-        if self.rng.one_in(3) {
-            self.run_up_to(4000)?;
-            self.outage_until_ms = self.true_ms + self.rng.below(9000);
-        }
-        self.run_up_to(20_000)?;
-
-        // Production must have objected before it may be restarted.
-        if self.rng.one_in(2) {
-            self.others.pop();
-        } else {
-            let is_silenced =
-                |world: &mut World| world.others.iter_mut().all(|o| o.status().has_conflict);
-            self.run_until("the other cluster to be silenced", is_silenced)?;
-        }
-        self.wait_for_health()
     }
 
     // ---- Ordinary operation ----
@@ -169,8 +138,8 @@ impl World {
             if self.rng.one_in(3) {
                 production.elect(&mut self.rng);
             } else {
-                let keeps_proof = !self.rng.one_in(3);
-                production.restart(&mut self.rng, member, keeps_proof);
+                let keeps_secret = !self.rng.one_in(3);
+                production.restart(&mut self.rng, member, keeps_secret, self.flags.keys);
             }
 
             self.production = Some(production);
@@ -179,7 +148,7 @@ impl World {
         Ok(())
     }
 
-    /// Reboots all machines, so that no member can prove that it is not a copy.
+    /// Reboots all machines.
     fn reboot(&mut self) -> Result<(), String> {
         let image = self.production.take().expect("production is running").image();
         self.run_up_to(10_000)?;
@@ -197,8 +166,7 @@ impl World {
     fn snapshot_request(&mut self) -> Result<(), String> {
         self.wait_for_health()?;
         let snapshots = |world: &World| {
-            let catalogs = world.inventory().catalogs;
-            BTreeSet::from_iter(catalogs.values().flat_map(|catalog| catalog.snapshots()))
+            BTreeSet::from_iter(world.inventory().objects().filter(Object::is_snapshot))
         };
         let before = snapshots(self);
 
@@ -215,6 +183,79 @@ impl World {
 
         self.wait_for_health()?;
         self.check_restore(Target::Latest)?;
+        Ok(())
+    }
+
+    /// Makes a member without the recipients of an encrypted backup the leader for a while.
+    fn missing_recipients(&mut self) -> Result<(), String> {
+        self.wait_for_health()?;
+        let keys = self.flags.keys;
+
+        for keys in [Keys { encryption: 0, ..keys }, keys] {
+            let production = self.production.as_mut().expect("production is running");
+            production.restart(&mut self.rng, 0, true, keys);
+            production.elect_member(0);
+            self.put();
+            self.run_up_to(25_000)?;
+        }
+        self.wait_for_health()
+    }
+
+    // ---- Wrong data ----
+
+    /// Gives a key a value that no later request changes.
+    fn put_lasting(&mut self) {
+        let production = self.production.as_mut().expect("production is running");
+        production.put(&mut self.rng, format!("lasting{}", self.true_ms).into(), 0);
+        self.log_state();
+    }
+
+    /// Lets a member with one wrong value lead and take a snapshot, until it is outvoted.
+    fn wrong_leader(&mut self) -> Result<(), String> {
+        if self.flags.members == 1 {
+            return Ok(());
+        }
+        self.wait_until_complete()?;
+        self.put_lasting();
+
+        // If the backup has the value, the leader can see that it differs.
+        if self.rng.one_in(2) {
+            self.wait_until_complete()?;
+        }
+        self.is_tainted = true;
+        let production = self.production.as_mut().expect("production is running");
+        production.restart_wrong(&mut self.rng, 0);
+        production.is_disputed = self.rng.one_in(4);
+        Record::SnapshotRequest(0).put(&*self.store).expect("the store is up");
+        self.write_every = 10;
+        self.run_up_to(15_000)?;
+
+        let production = self.production.as_mut().expect("production is running");
+        production.is_disputed = false;
+        production.elect_member(1);
+        production.restart(&mut self.rng, 0, true, self.flags.keys);
+        self.wait_for_health()?;
+        self.is_tainted = false;
+        self.wait_until_complete()
+    }
+
+    /// Uploads a snapshot with a wrong value under the name of the right state, as after a bit flip
+    /// in memory. No uploader can notice that, but a restore must.
+    fn wrong_snapshot(&mut self) -> Result<(), String> {
+        self.wait_until_complete()?;
+        self.put_lasting();
+        let production = self.production();
+        production.snapshot_replica = Some(production.replica.corrupted());
+
+        let unchecked_until_ms = std::mem::replace(&mut self.unchecked_until_ms, u64::MAX);
+        self.snapshot_request()?;
+        self.check_restore(Target::Latest)?;
+
+        self.production().snapshot_replica = None;
+        self.put();
+        self.run_for(2000)?;
+        self.snapshot_request()?;
+        self.unchecked_until_ms = unchecked_until_ms;
         Ok(())
     }
 
@@ -263,168 +304,13 @@ impl World {
         Ok(())
     }
 
-    // ---- Other clusters ----
-
-    /// Starts a copy of production's disks, which may be from some time ago.
-    fn copy(&mut self) -> Result<(), String> {
-        self.wait_for_health()?;
-        let image = self.production().image();
-        if self.rng.one_in(2) {
-            self.run_up_to(10_000)?;
-        }
-        self.run_other(&image)
-    }
-
-    fn rehearsal(&mut self) -> Result<(), String> {
-        self.wait_for_health()?;
-        let Some(image) = self.restore_cluster(Target::Latest)? else { return Ok(()) };
-        self.run_other(&image)
-    }
-
-    /// Starts a copy while production is down. Nothing can tell it from a restart until production
-    /// returns.
-    fn copy_during_downtime(&mut self) -> Result<(), String> {
-        self.wait_for_health()?;
-        let mut production = self.production.take().expect("production is running");
-        let image = production.image();
-
-        // The copy takes over the backup, and sometimes stops again.
-        self.is_captured = true;
-        let mut copy = self.start(&image);
-        copy.put(&mut self.rng, "k0".into(), 0);
-        self.others.push(copy);
-        let has_captured = |world: &mut World| {
-            let copy = world.others.last_mut().expect("the copy is running");
-            copy.timeline().is_some() && copy.status().restorable.is_some()
-        };
-        self.run_until("the copy's backup", has_captured)?;
-        if self.rng.one_in(2) {
-            self.others.pop();
-        }
-
-        // Production returns on the same machines, or after a reboot.
-        let saved = if self.rng.one_in(2) { production.saved() } else { Vec::new() };
-        let mut production = Cluster::open(&image, self.flags.clone(), self.true_ms);
-        production.start(&mut self.rng, &saved);
-        self.production = Some(production);
-
-        self.run_until("a conflict", |world| world.production().status().has_conflict)?;
-        self.run_for(3000)?;
-
-        // Now that production has met the copy, a restore must return production's state.
-        self.is_captured = false;
-        self.check_restore(Target::Latest)?;
-        self.promote_production()
-    }
-
-    /// Starts a rehearsal while production is down. Production returns, writes and goes down again,
-    /// and then the rehearsal's machines reboot.
-    fn rehearsal_during_downtime(&mut self) -> Result<(), String> {
-        self.wait_until_complete()?;
-        let Some(restored) = self.restore_cluster(Target::Latest)? else { return Ok(()) };
-        let mut production = self.production.take().expect("production is running");
-        let image = production.image();
-
-        // The rehearsal starts while production is down.
-        self.is_captured = true;
-        let rehearsal = self.start(&restored);
-        self.others.push(rehearsal);
-        self.run_for(20_000)?;
-
-        // Production returns on the same machines, and writes.
-        let saved = production.saved();
-        let mut production = Cluster::open(&image, self.flags.clone(), self.true_ms);
-        production.start(&mut self.rng, &saved);
-        self.production = Some(production);
-        self.put();
-        self.run_for(20_000)?;
-        self.is_captured = false;
-
-        // Production goes down again. The rehearsal reboots and writes, but a restore must still
-        // return production's state.
-        let image = self.production.take().expect("production is running").image();
-        let rebooted = self.others.pop().expect("the rehearsal is running").image();
-        let mut rehearsal = self.start(&rebooted);
-        rehearsal.put(&mut self.rng, "k0".into(), 0);
-        self.others.push(rehearsal);
-        self.run_for(20_000)?;
-        self.check_restore(Target::Latest)?;
-
-        self.production = Some(self.start(&image));
-        self.promote_production()
-    }
-
-    // ---- Disasters ----
-
-    /// Destroys production, and restores it.
-    fn disaster(&mut self) -> Result<(), String> {
-        self.run_up_to(5000)?;
-        let image = self.production.take().expect("production is running").image();
-        self.run_up_to(20_000)?;
-
-        let target = if self.rng.one_in(2) { Target::Latest } else { self.random_target() };
-        if self.rng.one_in(4) {
-            self.check_crashed_data_dirs(target)?;
-            self.check_crashed_snapshot_files(target)?;
-        }
-
-        // If the backup refuses, the operator is lucky and finds the old disks.
-        let restored = self.restore_cluster(target)?;
-        self.production = Some(self.start(restored.as_ref().unwrap_or(&image)));
-        self.log_state();
-        self.wait_for_health()
-    }
-
-    /// Destroys production, and starts it without `--restore-url` by mistake.
-    fn empty_cluster(&mut self) -> Result<(), String> {
-        self.put();
-        self.wait_until_complete()?;
-        self.production = None;
-
-        let empty = self.start(&Image::new(new_disk(0), CLUSTER_ID, Lineage::EMPTY));
-        let own = self.inventory().roles().into_iter().find(|(_, role)| *role == Role::Current);
-        let (timeline, _) = own.ok_or("a healthy backup has no current timeline")?;
-        self.others.push(empty);
-        self.run_for(15_000)?;
-        self.check_restore(Target::Latest)?;
-        self.others.pop();
-
-        self.promote(timeline);
-        let image =
-            self.restore_cluster(Target::Latest)?.ok_or("a promoted timeline is refused")?;
-        self.production = Some(self.start(&image));
-        self.log_state();
-        self.wait_for_health()
-    }
-
-    /// Puts production's disks back to an earlier state, in place.
-    fn rollback(&mut self) -> Result<(), String> {
-        self.wait_for_health()?;
-        let image = self.production().image();
-        let saved = self.production().saved();
-        let image_ms = self.true_ms;
-        let image_entry = self.log.len() - 1;
-        self.put();
-        self.run_for(2000)?;
-        self.wait_for_health()?;
-        self.undone.push((image_ms..self.true_ms, image_entry));
-
-        let mut production = Cluster::open(&image, self.flags.clone(), self.true_ms);
-        production.start(&mut self.rng, &saved);
-        self.production = Some(production);
-        self.log_state();
-
-        self.promote_production()
-    }
-
     // ---- The store ----
 
     /// Deletes, truncates, corrupts or swaps some objects.
     fn damage(&mut self) -> Result<(), String> {
         let mut paths = self.store.paths();
-        paths.retain(|path| {
-            names::parse_timeline(path.split('/').next().unwrap_or_default()).is_some()
-        });
+        paths.retain(|path| names::parse_object(path, 0).is_some());
+        self.oracle.borrow_mut().forget_uploads();
 
         for _ in 0..=self.rng.below(3) {
             self.damage_one_of(&paths);
@@ -492,7 +378,8 @@ impl World {
 
     /// Writes a change file that follows `tip` and is sealed with `forged_keys`. Returns its path.
     fn write_forged_change(&self, tip: Object, forged_keys: Keys) -> Result<String, String> {
-        let end = Point { position: tip.end.position + 1, fingerprint: 1, ..tip.end };
+        let base = tip.end.point();
+        let end = Point { position: base.position + 1, fingerprint: 1, digest: 1, ..base };
         let lease = Lease { id: 99, ttl: 99, remaining_ttl: 0 };
         let grant = Write {
             bucket: "lease",
@@ -502,8 +389,8 @@ impl World {
         let forged = Delta { point: end, writes: vec![grant] };
 
         let object = Object {
-            end,
-            kind: Kind::Changes(Link::to(tip.end)),
+            end: Secret::PUBLIC.name(end),
+            kind: Kind::Changes(Parent::of(tip.end)),
             is_encrypted: forged_keys.encryption != 0,
             key_id: if forged_keys.encryption == 0 { 0 } else { tip.key_id },
             ..tip
@@ -511,9 +398,10 @@ impl World {
 
         let path = names::object(&object);
         let mut contents = Vec::new();
-        let sealed = format::seal(&mut contents, &path, &forged_keys.for_writing(), &mut |out| {
-            format::write_changes(tip.end, [(&forged, tip.time)].into_iter(), out, &|_| ())
-        });
+        let sealed =
+            format::seal(&mut contents, &object, 1, &forged_keys.for_writing(), &mut |out| {
+                format::write_changes(base, [(&forged, tip.time)].into_iter(), out, &|_| ())
+            });
         sealed.map_err(|e| e.to_string())?;
 
         self.store.write(&path, Some(contents));

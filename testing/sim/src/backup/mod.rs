@@ -5,23 +5,29 @@
 //! restore. Raft is left out, because the cluster simulation covers it together with the uploader.
 //! The rules are:
 //!
-//! * A restore equals the production cluster's state at the requested point, or fails.
+//! * A restore equals a cluster's state at the requested point, or fails. Without a second cluster,
+//!   that is production's.
+//! * The latest state has every uploaded write that no operator has chosen to drop.
 //! * A backup that reports health can be restored to the latest state.
 //! * Retention deletes no state of the retention period.
 //! * A restore that crashes leaves either the right data, or none that a member would start on.
-//! * Once the faults end and the operator has followed the advice, the backup becomes healthy.
+//! * Once the faults end, the backup becomes healthy. Only a second history needs an operator.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `cluster` | a state machine and the uploaders of its members |
+//! | `replica`, `cluster` | a state machine, and the uploaders of its members |
 //! | `world` | time, the store, and the log of production's states |
-//! | `episodes` | what operators and faults do |
-//! | `checks` | restores, and their comparison with that log |
+//! | `oracle` | the states of all clusters, and which of them were uploaded |
+//! | `episodes`, `rivals` | what operators and faults do |
+//! | `checks` | restores, and their comparison with the log and the oracle |
 
 mod checks;
 mod cluster;
 mod episodes;
 mod keys;
+mod oracle;
+mod replica;
+mod rivals;
 pub(crate) mod source;
 mod world;
 
@@ -33,8 +39,14 @@ use world::World;
 pub const MUTANTS: &[&str] = &[
     "backupRetentionTooEager",
     "backupUncoveredTimeAccepted",
-    "backupCopyContinuesTimeline",
-    "backupCopyDoesNotWait",
+    "backupLinksWithoutProof",
+    "backupLinkCoversLaterUploads",
+    "backupIdleClusterSilent",
+    "backupDigestIgnored",
+    "backupRestoreUnverified",
+    "backupLeftoverFlagObeyed",
+    "backupRetentionDeletesOtherTips",
+    "backupUploadsPlaintext",
     "backupNewestTimelineWins",
     "backupTrustsClock",
     "backupTimeOrderAssumed",

@@ -1,8 +1,7 @@
 //! The cluster as one task of an uploader sees it.
 
-use archive::upload::{Confirmation, Database, Source};
-use archive::{Error, Now, Period};
-use member::Provenance;
+use archive::upload::{Confirmation, Database, Facts, Source};
+use archive::{Error, Now, Period, Secret};
 use std::cell::Cell;
 use store::Applied;
 use store::capture::Point;
@@ -11,7 +10,10 @@ use store::capture::Point;
 pub struct Instant {
     pub now: Now,
     pub confirmation: Confirmation,
-    pub provenance: Provenance,
+    pub facts: Facts,
+    /// The member's secret.
+    pub secret: Cell<Secret>,
+    pub peer_secrets: Vec<Secret>,
     /// The database, if the task is a snapshot and the cluster can provide one.
     pub database: Cell<Option<Database>>,
 }
@@ -25,8 +27,20 @@ impl Source for Instant {
         Ok(self.confirmation)
     }
 
-    fn provenance(&self) -> Provenance {
-        self.provenance.clone()
+    fn facts(&self) -> Result<Facts, Error> {
+        Ok(self.facts.clone())
+    }
+
+    fn secret(&self, wanted: Option<u32>) -> Result<Secret, Error> {
+        if let Some(found) = self.peer_secrets.iter().find(|secret| Some(secret.id()) == wanted) {
+            self.secret.set(*found);
+        }
+        Ok(self.secret.get())
+    }
+
+    /// The caller has added the entry before it runs the task.
+    fn add_entry(&self) -> Result<Point, Error> {
+        Ok(self.confirmation.point)
     }
 
     fn database(&self) -> Result<Database, Error> {

@@ -3,15 +3,21 @@
 use super::Report;
 use super::cluster::{Cluster, Flags, Image, State, new_disk};
 use super::keys::Keys;
+use super::oracle::Oracle;
 use crate::rng::Rng;
 use api::{ClusterId, Lineage, Revision};
 use archive::upload::{Config, Task, TaskKind, Worker};
-use archive::{Inventory, SimStore};
+use archive::{Graph, Inventory, Kind, SimStore, names};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Arc;
 
 /// Time between two steps, in milliseconds.
 pub const STEP_MS: u64 = 100;
+/// Time within which a leader lists the store, and so notices another cluster, in milliseconds.
+pub const NOTICED_WITHIN_MS: u64 = 12_000;
 /// The true time at which a run starts: 2027-01-15.
 const START_MS: u64 = 1_800_000_000_000;
 /// The ID that follows from the operator's usual flags.
@@ -56,8 +62,11 @@ pub struct World {
     pub unchecked_until_ms: u64,
     /// True times that nobody can recover, because all clocks were wrong together.
     pub unknowable: Range<u64>,
-    /// Whether a copy may be the current timeline, because production has not met it yet.
-    pub is_captured: bool,
+    /// Whether another cluster's timeline may be the current one.
+    pub has_rivals: bool,
+    /// Whether the latest state may be that of a leader with wrong data, which is not outvoted yet.
+    pub is_tainted: bool,
+    pub oracle: Rc<RefCell<Oracle>>,
 }
 
 impl World {
@@ -69,6 +78,7 @@ impl World {
             cluster_id: CLUSTER_ID,
             nonce: 0,
             key_id: 0,
+            may_follow_encrypted: false,
             interval_ms: 300,
             snapshot_interval_ms: [8000, 20_000, 3_600_000][rng.below(3) as usize],
             check_interval_ms: 10_000,
@@ -106,7 +116,9 @@ impl World {
             undone: Vec::new(),
             unchecked_until_ms: 0,
             unknowable: 0..0,
-            is_captured: false,
+            has_rivals: false,
+            is_tainted: false,
+            oracle: Rc::default(),
         };
         world.production = Some(world.start(&Image::new(new_disk(0), CLUSTER_ID, Lineage::EMPTY)));
         world.log_state();
@@ -135,18 +147,29 @@ impl World {
         Inventory::load(&*self.store).expect("the store is up")
     }
 
+    /// Loads a cluster, without starting it.
+    pub fn open(&self, image: &Image) -> Cluster {
+        Cluster::open(image, self.flags.clone(), self.oracle.clone(), self.true_ms)
+    }
+
     /// Starts a cluster on new machines.
     pub fn start(&mut self, image: &Image) -> Cluster {
-        let mut cluster = Cluster::open(image, self.flags.clone(), self.true_ms);
-        cluster.start(&mut self.rng, &[]);
+        let mut cluster = self.open(image);
+        cluster.start(&mut self.rng);
         cluster
+    }
+
+    /// Allows production's leader the time to notice that the store has changed.
+    pub fn await_notice(&mut self) {
+        let noticed_ms = self.true_ms.max(self.outage_until_ms) + NOTICED_WITHIN_MS;
+        self.unchecked_until_ms = self.unchecked_until_ms.max(noticed_ms);
     }
 
     /// Adds production's state to the log if it is new.
     pub fn log_state(&mut self) {
         let Some(production) = &self.production else { return };
         let revision = production.revision();
-        let state = State::of(&production.applied);
+        let state = State::of(&production.replica.applied);
 
         if self.log.last().is_none_or(|last| (last.revision, &last.state) != (revision, &state)) {
             self.log.push(LogEntry { true_ms: self.true_ms, revision, state });
@@ -178,7 +201,9 @@ impl World {
         }
 
         let status = self.production.as_mut().map(Cluster::status);
-        Err(format!("timed out waiting for {goal}: {status:?}, {:?}", self.inventory().roles()))
+        self.trace(|| self.store.paths().join("\n"));
+        let roles = Graph::new(&self.inventory()).roles;
+        Err(format!("timed out waiting for {goal}: {status:?}, {roles:?}"))
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -213,25 +238,58 @@ impl World {
                 if self.rng.one_in(3) {
                     cluster.processes[member].running.push(task);
                 } else {
-                    self.run_task(cluster, member, task)?;
+                    self.run_task(cluster, name, member, task)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn run_task(&mut self, cluster: &mut Cluster, member: usize, task: Task) -> Result<(), String> {
+    fn run_task(
+        &mut self,
+        cluster: &mut Cluster,
+        name: &str,
+        member: usize,
+        task: Task,
+    ) -> Result<(), String> {
         let kind = task.kind();
         let before = (kind == TaskKind::Prune).then(|| self.inventory());
+        let is_upload = matches!(kind, TaskKind::Changes | TaskKind::Snapshot | TaskKind::Put);
+        let known = is_upload.then(|| BTreeSet::from_iter(self.store.paths()));
 
         self.store.set_down(self.true_ms < self.outage_until_ms);
         self.store.set_loses_responses(self.rng.one_in(30));
-        let source = cluster.source(member, kind);
-        let keys = cluster.flags.keys.for_writing();
+        let source = cluster.source(&mut self.rng, member, &task);
+        let keys = cluster.processes[member].keys.for_writing();
         let result = Worker { store: &*self.store, source: &source, keys: &keys }.run(task);
         self.store.set_loses_responses(false);
 
+        cluster.processes[member].secret = source.secret.get();
         cluster.processes[member].finished.push((kind, result));
+        if let Some(known) = known {
+            for path in self.store.paths().iter().filter(|path| !known.contains(*path)) {
+                self.on_stored(cluster, name, path)?;
+            }
+        }
         before.map_or(Ok(()), |before| self.check_retention(&before))
+    }
+
+    /// Notes that a member of `cluster` has stored an object or a record.
+    fn on_stored(&mut self, cluster: &Cluster, name: &str, path: &str) -> Result<(), String> {
+        self.trace(|| format!("{name} has stored {path}"));
+        if name != "production" {
+            self.await_notice();
+        }
+
+        let Some(object) = names::parse_object(path, 0) else { return Ok(()) };
+        if object.kind != Kind::Mark && cluster.flags.keys.encryption != 0 && !object.is_encrypted {
+            return Err(format!("{path} is plaintext in an encrypted backup"));
+        }
+
+        // A quorum may drop what a leader with wrong data has uploaded.
+        if !cluster.is_dropped && !cluster.has_wrong_leader() {
+            self.oracle.borrow_mut().uploaded(cluster.state_at(object.end.position));
+        }
+        Ok(())
     }
 }

@@ -13,7 +13,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
                      [--users]
        sim --disasters --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --procedures --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
-       sim --rules --seeds 0..3
+       sim --rules --seeds 0..5
        sim --reads --seeds 0..7
        sim --backups --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --locks --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
@@ -34,7 +34,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
   --cluster          simulate clusters instead of a single member; one seed in 20 is run twice
   --disasters        simulate operator mistakes and correlated faults; one seed in 20 is run twice
   --procedures       simulate generated operator procedures; one seed in 20 is run twice
-  --rules            check the integrity rules exhaustively; the seed selects the model
+  --rules            check the integrity and backup rules exhaustively; the seed selects the model
   --reads            check linearizable reads exhaustively; the seed selects the cluster
   --backups          simulate backups and restores; one seed in 20 is run twice
   --locks            simulate locks and elections; one seed in 20 is run twice
@@ -210,7 +210,7 @@ const SIMULATIONS: [Simulation; 10] = [
 
 /// The exhaustive models, each with the mutants that it must detect in addition to a simulation.
 const MODELS: [(Simulation, std::ops::Range<u64>); 2] = [
-    (("--rules", sim::rules::SHARED_MUTANTS, sim::rules::run), 0..2),
+    (("--rules", sim::rules::SHARED_MUTANTS, sim::rules::run), 0..3),
     (("--reads", sim::rules::reads::SHARED_MUTANTS, sim::rules::reads::run), 0..7),
 ];
 

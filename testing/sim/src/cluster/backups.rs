@@ -1,11 +1,11 @@
 //! Runs each member's backup uploader against a slow and unreliable object store.
 //!
-//! It checks that restored states match the model, that no cluster takes its own timeline for
+//! It checks that restored states match the model, that no cluster takes its own timelines for
 //! another's, and that the latest state becomes restorable once faults end. It has its own random
-//! numbers and schedules no events, so that the rest of a run depends little on it. The `backup`
+//! numbers and schedules few events, so that the rest of a run depends little on it. The `backup`
 //! simulation covers operators, clocks and damage.
 
-use super::node::{CLUSTER_ID, store_options};
+use super::node::{CLUSTER_ID, Responder, store_options};
 use super::world::World;
 use crate::backup::source::{self, Instant};
 use crate::rng::Rng;
@@ -13,10 +13,11 @@ use crate::verify;
 use api::{ClusterId, MemberId, Revision, Term};
 use archive::format::{ReadKeys, WriteKeys};
 use archive::restore::{Backup, Observer, Request, Target};
-use archive::upload::{Config, Confirmation, Notice, Outcome, OwnershipStatus, Task, TaskKind};
+use archive::upload::{Config, Confirmation, Facts, Notice, Outcome, Standing, Task, TaskKind};
 use archive::upload::{Uploader, Worker};
-use archive::{Error, Now, Period, SimStore, Timeline};
+use archive::{Error, Now, Period, Secret, SimStore};
 use disk::{SimDisk, SimOptions};
+use member::{Call, Input, Principal};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -33,8 +34,6 @@ const CATCH_UP_SECONDS: u64 = 60;
 struct Process {
     incarnation: u64,
     uploader: Uploader,
-    /// The timeline in the member's data directory.
-    saved: Option<Timeline>,
     running: Vec<Task>,
     /// Results that are on their way back from the store.
     finished: Vec<(TaskKind, Result<Outcome, Error>)>,
@@ -82,6 +81,7 @@ impl World {
                 cluster_id: ClusterId(CLUSTER_ID),
                 nonce: rng.next_u64() as u32,
                 key_id: 0,
+                may_follow_encrypted: false,
                 interval_ms: 300,
                 snapshot_interval_ms: if rng.one_in(2) { 10_000 } else { u64::MAX },
                 check_interval_ms: 20_000,
@@ -89,12 +89,9 @@ impl World {
                 buffer_bytes: 16 << (10 + rng.below(8)),
             };
 
-            // After a reboot, the saved timeline proves nothing.
-            let is_reboot = rng.one_in(4);
-            let saved = if is_reboot { None } else { processes.get(&id).and_then(|p| p.saved) };
-            let uploader = Uploader::new(config, base, saved);
+            let uploader = Uploader::new(config, base);
             let process =
-                Process { incarnation, uploader, saved, running: Vec::new(), finished: Vec::new() };
+                Process { incarnation, uploader, running: Vec::new(), finished: Vec::new() };
             processes.insert(id, process);
         }
 
@@ -142,7 +139,7 @@ impl World {
     fn step_uploader(&mut self, id: u64) -> Result<(), String> {
         let now = self.backup_now();
         let is_leader = self.process(id).member.leader() == MemberId(id);
-        let Process { uploader, saved, running, finished, .. } = self.backup_process(id);
+        let Process { uploader, running, finished, .. } = self.backup_process(id);
 
         uploader.set_leader(now, is_leader);
         for (kind, result) in finished.drain(..).rev() {
@@ -154,8 +151,7 @@ impl World {
 
         for notice in uploader.take_notices() {
             match notice {
-                Notice::Timeline(timeline) => *saved = Some(timeline),
-                Notice::Objected(_) | Notice::Ownership(_, OwnershipStatus::Silenced) => {
+                Notice::Outvoted(..) | Notice::Standing(_, Standing::Conflict(_)) => {
                     return Err(format!("{id:x} took its own cluster for another: {notice:?}"));
                 }
                 _ => {}
@@ -170,13 +166,30 @@ impl World {
         let now = self.backup_now();
         let kind = task.kind();
         let applied = self.visible(id)?;
-        let source = self.backup_source(id, &applied, kind);
+
+        // The uploader asks again if the entry is not applied by its next listing.
+        if matches!(task, Task::Entry { .. }) {
+            let request = member::Request::Alarm(Default::default());
+            self.enqueue(
+                id,
+                Input::Call(Call::new(Responder::Backup, Principal::Member, request, 1)),
+            );
+        }
 
         // This stands in for the linearizable read, which has its own checks.
         if kind == TaskKind::List && applied.index().0 < self.history.last_index() {
             self.backup_process(id).running.push(task);
             return Ok(());
         }
+
+        // A disk fault fails the task.
+        let source = match self.backup_source(id, &applied, kind) {
+            Ok(source) => source,
+            Err(error) => {
+                self.backup_process(id).finished.push((kind, Err(error)));
+                return Ok(());
+            }
+        };
 
         // Run the task against a store that may be down or lose its responses.
         let Backups { store, rng, down_until_ms, .. } = &mut self.backups;
@@ -200,7 +213,12 @@ impl World {
 
     /// Returns the cluster as a task of this `kind` sees it on member `id`, whose state is
     /// `applied`.
-    fn backup_source(&mut self, id: u64, applied: &Arc<Applied>, kind: TaskKind) -> Instant {
+    fn backup_source(
+        &mut self,
+        id: u64,
+        applied: &Arc<Applied>,
+        kind: TaskKind,
+    ) -> Result<Instant, Error> {
         let now = self.backup_now();
 
         let mut database = None;
@@ -210,18 +228,25 @@ impl World {
             database = source::read_database(applied).map(|db| source::database(db, point, period));
         }
 
-        Instant {
+        Ok(Instant {
             now,
             confirmation: Confirmation { point: applied.point(), at: now },
-            provenance: self.process(id).member.provenance().clone(),
+            facts: Facts::of(&self.process(id).member.peer_status(), applied)?,
+            secret: Cell::new(Secret::PUBLIC),
+            peer_secrets: Vec::new(),
             database: Cell::new(database),
-        }
+        })
     }
 
     /// Restores `target`, and compares the result with the model. Returns its position, or the
     /// reason why the restore has refused.
     fn check_restore(&self, target: Target) -> Result<Result<u64, Error>, String> {
-        let request = Request { target, timeline: String::new(), keys: ReadKeys::default() };
+        let request = Request {
+            target,
+            timeline: String::new(),
+            keys: ReadKeys::default(),
+            ignores_auth: true,
+        };
         let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX }).shared();
         let restored = Backup::open(self.backups.store.clone(), &Quiet).and_then(|backup| {
             let choice = backup.choose(&request)?;

@@ -52,6 +52,8 @@ pub enum Responder {
         from: u64,
         incarnation: u64,
     },
+    /// The member's uploader, which does not wait for the response.
+    Backup,
 }
 
 /// An input to a simulated member.

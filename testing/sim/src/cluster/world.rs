@@ -830,7 +830,7 @@ impl World {
             }
 
             // The damaged member repeats a request that was refused.
-            Output::Reply { responder: Responder::Resync { .. }, .. } => Ok(()),
+            Output::Reply { responder: Responder::Resync { .. } | Responder::Backup, .. } => Ok(()),
             Output::Snapshot { responder: Responder::Resync { from, incarnation } } => {
                 self.send_database(id, from, incarnation)
             }

@@ -1,10 +1,12 @@
-//! Checks the integrity rules exhaustively with Stateright, for three members.
+//! Checks the integrity rules for three members, and the rules of backups, exhaustively with
+//! Stateright.
 //!
-//! The models call the production types `History`, `Floor`, `Evidence` and `Restart`. Raft is
+//! The former call the production types `History`, `Floor`, `Evidence` and `Restart`. Raft is
 //! abstract: an election or a replication between two members is one step, and any member may be
 //! left out of any step, which covers crashes and partitions. The model of [`reads`] runs the real
 //! raft nodes instead.
 
+mod backups;
 mod disputes;
 mod elections;
 pub mod reads;
@@ -26,6 +28,9 @@ pub const SHARED_MUTANTS: &[&str] = &[
     "copyCountsAsWitness",
     "anyMismatchStopsMember",
     "divergenceIgnored",
+    "backupLinkCoversLaterUploads",
+    "backupIdleClusterSilent",
+    "backupRetentionDeletesOtherTips",
 ];
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
@@ -34,7 +39,7 @@ fn identity(member: usize) -> Identity {
     Identity { member_id: MemberId(member as u64 + 1), ..Identity::default() }
 }
 
-/// Checks the model with this `number`, of which there are three. The last is the largest.
+/// Checks the model with this `number`, of which there are five. The last two are the largest.
 ///
 /// # Errors
 /// Returns the violated property, and the shortest series of actions that violates it.
@@ -44,7 +49,9 @@ pub fn run(number: u64, _verbose: bool) -> Result<Report, String> {
     match number {
         0 => check(disputes::Disputes { mutant }),
         1 => check(elections::Elections { mutant, elections: 2, writes: 1, faults: 2 }),
-        2 => check(elections::Elections { mutant, elections: 3, writes: 1, faults: 2 }),
+        2 => check(backups::Backups { mutant, events: 3 }),
+        3 => check(backups::Backups { mutant, events: 4 }),
+        4 => check(elections::Elections { mutant, elections: 3, writes: 1, faults: 2 }),
         _ => Ok(Report::new()),
     }
 }

@@ -1,6 +1,6 @@
 //! The `backup list` command.
 
-use archive::{Inventory, Object, Role, Timeline, Window, names};
+use archive::{Graph, Object, Role, Timeline, Window, names};
 use cli::{Call, Command, Exit, print, print_line};
 use etcdutl::Steps;
 use serde_json::{Value, json};
@@ -19,8 +19,8 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let is_json = super::is_json(call)?;
     let inventory = super::open(call, &Steps::default()).map_err(Exit::error)?.inventory;
 
-    let roles = inventory.roles().into_iter();
-    let summaries: Vec<Summary> = roles.map(|(t, role)| Summary::of(&inventory, t, role)).collect();
+    let graph = Graph::new(&inventory);
+    let summaries: Vec<Summary> = graph.listed().iter().map(|t| Summary::of(&graph, *t)).collect();
 
     if is_json {
         print_line(summaries.iter().map(Summary::json).collect::<Value>())
@@ -31,14 +31,13 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     }
 }
 
-/// What the names say about one timeline.
+/// What the names say about the raft log that ends with one timeline.
 struct Summary {
     timeline: Timeline,
     role: Role,
     snapshots: Vec<Object>,
     change_files: usize,
     bytes: u64,
-    /// The restorable ranges that end in this timeline. They may begin in one that it continues.
     windows: Vec<Window>,
     /// The newest object, if it lies beyond all windows.
     stranded: Option<Object>,
@@ -51,18 +50,16 @@ struct Summary {
 }
 
 impl Summary {
-    fn of(inventory: &Inventory, timeline: Timeline, role: Role) -> Summary {
-        let catalog = inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
-        let (history, _) = inventory.history(timeline);
+    fn of(graph: &Graph<'_>, timeline: Timeline) -> Summary {
+        let catalog = graph.catalog(timeline);
 
         // Find what can be restored, and what lies beyond that.
-        let mut windows = history.windows();
-        windows.retain(|window| window.last.timeline == timeline);
+        let windows = catalog.windows();
         let last_restorable = windows.last().map(|window| window.last.end.position);
         let stranded = catalog.tip().filter(|tip| Some(tip.end.position) > last_restorable);
 
         // Find what is encrypted, and with how many sets of keys.
-        let needed = history.newest_plan().map(|plan| plan.objects()).unwrap_or_default();
+        let needed = catalog.newest_plan().map(|plan| plan.objects()).unwrap_or_default();
         let encrypted = needed.iter().filter(|object| object.is_encrypted).count();
         let nonempty = catalog.objects.iter().filter(|object| object.size > 0);
         let mut key_ids = Vec::from_iter(nonempty.map(|object| object.key_id));
@@ -71,7 +68,7 @@ impl Summary {
 
         Summary {
             timeline,
-            role,
+            role: graph.roles[&timeline],
             snapshots: catalog.snapshots().collect(),
             change_files: catalog.objects.iter().filter_map(Object::start).count(),
             bytes: catalog.objects.iter().fold(0, |sum, object| sum.saturating_add(object.size)),
@@ -95,10 +92,6 @@ impl Summary {
             Role::Rival => ("rival", "another timeline may have the latest state; promote one"),
             Role::Superseded => ("superseded", "has earlier states"),
             Role::Retired => ("retired", "another timeline was promoted"),
-            Role::Refused => {
-                ("refused", "its cluster started while another one was using this URL")
-            }
-            Role::Pending => ("pending", "its cluster has uploaded nothing yet"),
         }
     }
 

@@ -3,9 +3,10 @@
 mod control;
 mod list;
 mod prefix;
+mod verify;
 
 use archive::output::{self, DataDir};
-use archive::restore::{Backup, Choice, Observer as _, REVISION_LIMIT, Request, Restored, open_db};
+use archive::restore::{Backup, Choice, REVISION_LIMIT, Request, Restored, Target};
 use archive::{Error, names};
 use backup::Repository;
 use cli::{Call, Command, Exit, Flag, Kind, eprint_line, print_line};
@@ -19,7 +20,7 @@ const TO: Flag = Flag::new(
     "to",
     Kind::Text,
     "latest",
-    "State to restore: latest, a revision, or a time such as 2026-01-31T12:00:00Z",
+    "State to restore: latest, a revision, a time such as 2026-01-31T12:00:00Z, or 5m for five minutes ago",
 );
 const TIMELINE: Flag = Flag::new(
     "timeline",
@@ -55,14 +56,7 @@ pub const COMMAND: Command = Command {
            instance identity. Only restore-prefix connects to a cluster.",
     commands: &[
         list::COMMAND,
-        Command {
-            usage: "verify <url> [options]",
-            short: "Restores a backup into a temporary directory, checks it and prints its hash",
-            flags: &[TO, TIMELINE, IDENTITY, AUTH_KEY, TEMP_DIR],
-            exact_args: Some(1),
-            run: Some(verify),
-            ..Command::EMPTY
-        },
+        verify::COMMAND,
         Command {
             usage: "restore <url> (--data-dir {dir} | --output {file}) [options]",
             short: "Restores a backup into a data directory or a snapshot file",
@@ -96,6 +90,7 @@ pub const COMMAND: Command = Command {
         prefix::COMMAND,
         control::SNAPSHOT,
         control::PROMOTE,
+        control::DELETE,
     ],
     is_extension: true,
     ..Command::EMPTY
@@ -134,6 +129,17 @@ fn open(call: &Call, steps: &Steps) -> Result<Backup, Error> {
     Backup::open(Arc::new(repository), steps)
 }
 
+/// Parses `--to`. Unlike `--restore-to`, it can be relative, because no later run repeats it.
+fn parse_target(text: &str) -> Result<Target, Error> {
+    match gocompat::parse_duration(text) {
+        Ok(nanoseconds @ 1..) => {
+            let ago_ms = nanoseconds.unsigned_abs() / 1_000_000;
+            Ok(Target::Time(backup::unix_ms().saturating_sub(ago_ms)))
+        }
+        _ => names::parse_target(text),
+    }
+}
+
 /// The state that the flags select.
 struct Selection {
     backup: Backup,
@@ -143,10 +149,11 @@ struct Selection {
 
 impl Selection {
     /// Chooses the state and shows it. Writes nothing.
-    fn from_flags(call: &Call, steps: &Steps) -> Result<Selection, Error> {
+    fn from_flags(call: &Call, steps: &Steps, ignores_auth: bool) -> Result<Selection, Error> {
         let flags = &call.parsed;
         let request = Request {
-            target: names::parse_target(flags.text("to"))?,
+            target: parse_target(flags.text("to"))?,
+            ignores_auth,
             timeline: flags.text("timeline").to_owned(),
             keys: backup::keys::for_reading(
                 flags.text("identity-file"),
@@ -185,50 +192,6 @@ fn describe(choice: &Choice) -> (String, Value) {
     (choice.to_string(), json)
 }
 
-fn verify(call: &mut Call) -> Result<(), Exit> {
-    crate::globals::apply_environment(call)?;
-    let is_json = is_json(call)?;
-    let steps = Steps::cancelable()?;
-
-    let selection = Selection::from_flags(call, &steps).map_err(Exit::error)?;
-    let dir = backup::temp_dir(&temp_parent(call)).map_err(Exit::error)?;
-    let restored = selection.restore(dir.path(), &steps).map_err(Exit::error)?;
-
-    steps.begin("checking pages", 0);
-    let checked = open_db(&RealDisk::shared(), &restored.path, true).and_then(|db| db.check());
-    checked.map_err(Exit::error)?;
-
-    let (state, _) = restored.open(&steps).map_err(Exit::error)?.publish();
-    steps.begin("hashing", state.file_len());
-    let hash = state.hash_kv(state.revision(), &|n| steps.advance(n)).map_err(Exit::error)?;
-    let all = api::pb::etcdserverpb::RangeRequest { count_only: true, ..prefix::range(b"") };
-    let keys = state.range(&all).map_err(Exit::error)?.count;
-    let leases = state.leases().count();
-    steps.clear();
-
-    let (text, mut json) = describe(&restored.choice);
-    if !restored.warnings.is_empty() {
-        return Err(Exit::error(format!(
-            "the backup has damaged objects, but {text} is restorable"
-        )));
-    }
-
-    let compacted = hash.compact_revision.0;
-    if !is_json {
-        return print_line(format!(
-            "Verified {text}\nkeys: {keys}, leases: {leases}, hash: {}, compact revision: {compacted}",
-            hash.hash
-        ));
-    }
-
-    json["keys"] = keys.into();
-    json["leases"] = leases.into();
-    json["hash"] = hash.hash.into();
-    json["compact_revision"] = compacted.into();
-    json["objects"] = restored.objects.into();
-    print_line(json)
-}
-
 fn restore(call: &mut Call) -> Result<(), Exit> {
     crate::globals::apply_environment(call)?;
     let is_json = is_json(call)?;
@@ -247,7 +210,7 @@ fn restore(call: &mut Call) -> Result<(), Exit> {
     };
 
     let steps = Steps::cancelable()?;
-    let selection = Selection::from_flags(call, &steps).map_err(Exit::error)?;
+    let selection = Selection::from_flags(call, &steps, false).map_err(Exit::error)?;
     let build = Build {
         selection: &selection,
         steps: &steps,
@@ -267,8 +230,12 @@ fn restore(call: &mut Call) -> Result<(), Exit> {
     let (text, mut json) = describe(&selection.choice);
     let path = format!("{file}{data_dir}");
     if !is_json {
+        let (tip, last) = selection.choice.tip();
         return print_line(format!(
-            "Restored {text} to {path}\nThe cluster resumes at revision {revision}"
+            "Restored {text} to {path}\nThe cluster resumes at revision {revision}\nIf it backs \
+             up to this URL, it replaces timeline {} up to {}",
+            names::timeline(tip),
+            names::end_of(&last)
         ));
     }
 
@@ -311,11 +278,8 @@ impl Build<'_> {
     fn database(&self, dir: &Path) -> Result<(Restored, api::Revision), Error> {
         let restored = self.selection.restore(dir, self.steps)?;
 
-        let revision = if self.keeps_revision {
-            restored.choice.point.revision
-        } else {
-            self.selection.backup.bump_revision(&restored, backup::unix_ms(), self.steps)?
-        };
+        let now_ms = (!self.keeps_revision).then(backup::unix_ms);
+        let revision = self.selection.backup.finish(&restored, now_ms, self.steps)?;
         Ok((restored, revision))
     }
 }

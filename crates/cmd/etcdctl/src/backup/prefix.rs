@@ -27,11 +27,12 @@ pub const COMMAND: Command = Command {
     usage: "restore-prefix <url> <prefix> [prefix...] --to {revision or time} [options]",
     has_binary_args: true,
     short: "Restores the keys under prefixes into a running cluster",
-    long: "Restores the keys under prefixes into a running cluster. Keys are created, updated and \
-           deleted to match the backup, and get new revisions.\n\nThis is not atomic: it writes up \
-           to 64 keys per transaction, and clients see each one. A key that changes meanwhile is \
-           left alone and reported as a conflict. Run the command again if it fails.\n\nA key \
-           keeps its lease if that still exists. Otherwise the key is skipped, unless \
+    long: "Restores the keys under prefixes into a running cluster. Keys are created and updated to \
+           match the backup, and get new revisions. Only --delete removes keys.\n\nThis is not \
+           atomic: it writes up to 64 keys per transaction, and clients see each one. A key that \
+           changes meanwhile is left alone and reported as a conflict. Run the command again if it \
+           fails.\n\nA key with a lease may be a lock, and belongs to its client. One that has a \
+           lease now is always skipped. One that had a lease in the backup is skipped unless \
            --regrant-leases is given.",
     flags: &[
         Flag { default: "", ..TO }.required(),
@@ -40,8 +41,12 @@ pub const COMMAND: Command = Command {
         AUTH_KEY,
         TEMP_DIR,
         Flag::switch("dry-run", "Print the differences without changing anything"),
-        Flag::switch("only-missing", "Only create missing keys; do not update or delete any"),
-        Flag::switch("regrant-leases", "Grant expired leases again, with their full TTL"),
+        Flag::switch("only-missing", "Only create missing keys; do not update any"),
+        Flag::switch("delete", "Also delete the keys that the backup does not have"),
+        Flag::switch(
+            "regrant-leases",
+            "Also restore keys that had a lease, and grant expired leases again",
+        ),
     ],
     range_args: (2, None),
     run: Some(run),
@@ -53,7 +58,7 @@ enum Action {
     Create,
     Update,
     Delete,
-    /// The key's lease no longer exists.
+    /// The key has a lease, or had one in the backup.
     Skip,
     /// The key changed after it was compared.
     Conflict,
@@ -68,6 +73,8 @@ struct Difference {
     action: Action,
     /// The key's revision in the cluster, or 0 if it is missing there.
     mod_revision: i64,
+    /// Whether the key has a lease in the cluster.
+    is_leased: bool,
 }
 
 /// Returns a request for the keys under `prefix`.
@@ -81,6 +88,11 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open_quiet(call)?;
     let is_json = super::is_json(call)?;
     let flags = &call.parsed;
+
+    let deletes = flags.is_true("delete");
+    if deletes && flags.is_true("only-missing") {
+        return Err(Exit::arguments("--delete cannot be combined with --only-missing"));
+    }
 
     // Drop the prefixes that a shorter one covers. An empty prefix sorts first.
     let mut prefixes = call.args()[1..].to_vec();
@@ -99,7 +111,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
 
     // Select the backup, which must be from this cluster unless the user has named its timeline.
     let steps = Steps::cancelable()?;
-    let selection = Selection::from_flags(call, &steps).map_err(Exit::error)?;
+    let selection = Selection::from_flags(call, &steps, true).map_err(Exit::error)?;
     let timeline = selection.choice.timeline;
     if !timeline.is_related_to(cluster_id) && flags.text("timeline").is_empty() {
         return Err(Exit::error(format!(
@@ -123,8 +135,15 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     if flags.is_true("only-missing") {
         differences.retain(|difference| difference.action == Action::Create);
     }
-    let grants = restore.find_expired_leases(&mut differences, flags.is_true("regrant-leases"))?;
+    let newer = differences.extract_if(.., |d| d.action == Action::Delete && !deletes).count();
+    let grants = restore.review_leases(&mut differences, flags.is_true("regrant-leases"))?;
     steps.clear();
+
+    if newer > 0 {
+        cli::eprint_line(format!(
+            "Keeping {newer} keys that the backup does not have; to delete them, add --delete"
+        ));
+    }
 
     let is_dry_run = flags.is_true("dry-run");
     if !is_dry_run {
@@ -157,8 +176,12 @@ fn report(
         print_line(json)?;
     } else {
         let mut out = Out::new();
-        for Difference { key, action, .. } in differences {
-            let reason = if *action == Action::Skip { " (its lease has expired)" } else { "" };
+        for Difference { key, action, is_leased, .. } in differences {
+            let reason = match action {
+                Action::Skip if *is_leased => " (it has a lease)",
+                Action::Skip => " (it had a lease)",
+                _ => "",
+            };
             out.line(format!("{} {}{reason}", ACTIONS[*action as usize], key.escape_ascii()))?;
         }
 
@@ -199,7 +222,7 @@ impl Restore<'_> {
         let request = pb::RangeRequest { keys_only: true, ..range(&prefix) };
         let stored = self.backup.range(&request).map_err(Exit::error)?.kvs;
         let mut differences: BTreeMap<_, _> =
-            stored.into_iter().map(|kv| (kv.key, (Action::Create, 0))).collect();
+            stored.into_iter().map(|kv| (kv.key, (Action::Create, 0, false))).collect();
         if differences.is_empty() {
             self.steps.clear();
             cli::eprint_line(format!(
@@ -214,25 +237,33 @@ impl Restore<'_> {
             for live in page.kvs {
                 // Copy the key, because it shares its buffer with the values of the whole page.
                 let key = Bytes::copy_from_slice(&live.key);
+                let is_leased = live.lease != 0;
                 match self.stored(&key)? {
                     Some(old) if (&old.value, old.lease) == (&live.value, live.lease) => {
                         differences.remove(&key)
                     }
-                    Some(_) => differences.insert(key, (Action::Update, live.mod_revision)),
-                    None => differences.insert(key, (Action::Delete, live.mod_revision)),
+                    Some(_) => {
+                        differences.insert(key, (Action::Update, live.mod_revision, is_leased))
+                    }
+                    None => differences.insert(key, (Action::Delete, live.mod_revision, is_leased)),
                 };
             }
         }
 
         Ok(differences
             .into_iter()
-            .map(|(key, (action, mod_revision))| Difference { key, action, mod_revision })
+            .map(|(key, (action, mod_revision, is_leased))| Difference {
+                key,
+                action,
+                mod_revision,
+                is_leased,
+            })
             .collect())
     }
 
-    /// Returns the grants for the expired leases if `regrant` is set, and otherwise marks their
-    /// keys as skipped.
-    fn find_expired_leases(
+    /// Marks the keys that have a lease as skipped. Without `regrant`, it also marks those that had
+    /// one. Returns the grants for the expired leases of the others.
+    fn review_leases(
         &self,
         differences: &mut [Difference],
         regrant: bool,
@@ -240,17 +271,17 @@ impl Restore<'_> {
         let mut is_expired = BTreeMap::from([(0, false)]);
         for difference in differences {
             let id = self.stored(&difference.key)?.map_or(0, |kv| kv.lease);
-            if let std::collections::btree_map::Entry::Vacant(entry) = is_expired.entry(id) {
+            if difference.is_leased || id != 0 && !regrant {
+                difference.action = Action::Skip;
+            } else if let std::collections::btree_map::Entry::Vacant(entry) = is_expired.entry(id) {
                 let request = pb::LeaseTimeToLiveRequest { id, keys: false };
                 let lease = self.ctl.block_on(self.ctl.timed().send(request));
                 entry.insert(lease.map_err(rpc_error)?.granted_ttl == 0);
             }
-            if is_expired[&id] && !regrant {
-                difference.action = Action::Skip;
-            }
         }
+
         let ttl = |id| self.backup.lease(LeaseId(id)).map_or(1, store::Lease::ttl);
-        let expired = is_expired.into_iter().filter(|(_, is_expired)| *is_expired && regrant);
+        let expired = is_expired.into_iter().filter(|(_, is_expired)| *is_expired);
         Ok(expired.map(|(id, _)| pb::LeaseGrantRequest { id, ttl: ttl(id) }).collect())
     }
 

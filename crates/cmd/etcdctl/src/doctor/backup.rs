@@ -4,6 +4,7 @@ use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_oxetcd};
 use super::{Diagnostics, Finding, Member};
 use crate::text::shell_quoted;
+use api::pb::oxetcdpb::BackupView;
 
 /// Backup age in seconds from which an error counts as a failure, and not as a passing one.
 const FAILING_S: f64 = 5.0;
@@ -13,6 +14,8 @@ const WARNING_S: f64 = 60.0;
 const CRITICAL_S: f64 = 3600.0;
 /// Upload intervals by which a follower's view can trail: 30 between listings, and one to upload.
 const FOLLOWER_INTERVALS: f64 = 31.0;
+/// Time that may pass between the responses of two members, in milliseconds.
+const GATHERING_MS: u64 = 5000;
 
 /// What a restore would find.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -91,6 +94,48 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         );
         findings.push(member.finding(Warning, "backup", problem, remedy));
     }
+
+    for member in diagnostics.members.iter().filter(|member| member.id != source.id) {
+        findings.extend(compare_with(member, source));
+    }
+}
+
+/// Reports a `member` that has other settings than `source`, or sees another store.
+fn compare_with(member: &Member, source: &Member) -> Option<Finding> {
+    let own = member.inspection.as_ref()?;
+    let other = source.inspection.as_ref()?;
+    let (own_view, other_view) = own.backup.as_ref().zip(other.backup.as_ref())?;
+    let name = source.display_name();
+
+    let settings = |url: &str, view: &BackupView| {
+        let url = format!("--backup-url: {}", url.trim_end_matches('/'));
+        [&[url], &view.settings[..]].concat()
+    };
+    let own_settings = settings(&own.backup_url, own_view);
+    let other_settings = settings(&other.backup_url, other_view);
+    if let Some((own, other)) = own_settings.iter().zip(&other_settings).find(|(a, b)| a != b) {
+        let problem = format!("its backup settings differ: it has {own}, but {name} has {other}");
+        let remedy =
+            "give all members the same backup flags, because any of them can become the leader";
+        return Some(member.finding(Warning, "backup", problem, remedy));
+    }
+
+    // Only the leader is sure to know the newest snapshot.
+    let has_listed_since = own_view.listed_ms > 0
+        && own_view.listed_ms.saturating_add(GATHERING_MS) < other_view.snapshot_known_ms;
+    let is_leader = source.metric("etcd_server_is_leader") == Some(1.0);
+    let has_own_store = !other_view.snapshot.is_empty() && own_view.snapshot != other_view.snapshot;
+    let is_newer =
+        own_view.snapshot_known_ms < other_view.listed_ms && !own_view.snapshot.is_empty();
+
+    (is_leader && has_listed_since && has_own_store && !is_newer).then(|| {
+        let problem = format!(
+            "it does not see the snapshot that {name} has uploaded, so each has its own store, and \
+             a restore would lack writes"
+        );
+        let remedy = "make --backup-url lead to the same directory or bucket on all members";
+        member.finding(Critical, "backup", problem, remedy)
+    })
 }
 
 /// Returns the problem of the backup as a whole, with the cause that `source` reports.
@@ -132,8 +177,7 @@ fn check_progress(diagnostics: &Diagnostics, source: &Member) -> Option<Finding>
     }
 
     let Some(error) = error else {
-        let remedy = "a restored, recovered or rebooted cluster waits a minute before it uploads, and \
-                      a large snapshot takes longer; otherwise, check that the store at \
+        let remedy = "a large snapshot may still be uploading; otherwise, check that the store at \
                       --backup-url responds to the leader";
         return Some(cluster_finding(severity, "backup", effect, remedy));
     };

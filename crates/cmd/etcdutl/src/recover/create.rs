@@ -40,7 +40,9 @@ pub fn with_survivor<T>(
 
     let bar = Progress::bytes("copying the database", db.size());
     let progress = &|bytes| bar.advance(bytes);
-    let survivor = Survivor { database: db.view().db_snapshot(), entries, options, progress };
+    let history = &best.provenance.history;
+    let database = db.view().db_snapshot();
+    let survivor = Survivor { database, entries, history, options, progress };
     let created = create(&survivor).map_err(|e| Exit::error(e.cause()))?;
 
     if let (Some(first), Some(last)) = (entries.first(), entries.last()) {

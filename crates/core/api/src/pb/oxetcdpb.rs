@@ -417,6 +417,8 @@ pub struct Inspection {
     /// The member's --backup-url, which never holds credentials.
     #[prost(string, tag = "5")]
     pub backup_url: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "6")]
+    pub backup: ::core::option::Option<BackupView>,
 }
 impl ::prost::Name for Inspection {
     const NAME: &'static str = "Inspection";
@@ -426,6 +428,32 @@ impl ::prost::Name for Inspection {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/oxetcdpb.Inspection".into()
+    }
+}
+/// What a member backs up with, and what it sees in the store.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupView {
+    /// The settings that should be the same on all members, each as "name: value".
+    #[prost(string, repeated, tag = "1")]
+    pub settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The time since the member's last listing of the store began, or 0 if it has made none.
+    #[prost(uint64, tag = "2")]
+    pub listed_ms: u64,
+    /// The newest snapshot in that listing, or empty if there is none.
+    #[prost(string, tag = "3")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// The time for which the member has seen that snapshot.
+    #[prost(uint64, tag = "4")]
+    pub snapshot_known_ms: u64,
+}
+impl ::prost::Name for BackupView {
+    const NAME: &'static str = "BackupView";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.BackupView".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.BackupView".into()
     }
 }
 /// The responses to the other requests that a diagnosis needs. One that took too long is left out.

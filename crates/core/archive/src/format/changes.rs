@@ -34,6 +34,8 @@ pub struct DeltaHeader {
     /// How much earlier than `time_ms` the change may have been made, in milliseconds.
     #[prost(uint64, tag = "7")]
     uncertainty_ms: u64,
+    #[prost(fixed64, tag = "8")]
+    digest: u64,
 }
 
 impl DeltaHeader {
@@ -44,6 +46,7 @@ impl DeltaHeader {
             position: point.position,
             revision: point.revision.0,
             fingerprint: point.fingerprint,
+            digest: point.digest,
             time_ms: time.latest_ms,
             writes: writes as u64,
             term: point.term.0,
@@ -58,6 +61,7 @@ impl DeltaHeader {
             revision: Revision(self.revision),
             term: Term(self.term),
             fingerprint: self.fingerprint,
+            digest: self.digest,
         }
     }
 

@@ -7,7 +7,6 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 const SKIPPABLE_FRAME_MAGIC: u32 = 0x184D_2A50;
 /// Size of the magic number and the length that begin a skippable frame, in bytes.
 const FRAME_HEADER_BYTES: usize = 8;
-const FORMAT: &str = "oxetcd-backup/2";
 /// Maximum size of a label, in bytes.
 const MAX_LABEL_BYTES: u32 = 1024;
 /// Size of the trailer in bytes: a frame header, the checksum and the MAC.
@@ -24,23 +23,29 @@ const MAX_EXPANSION: u64 = 128;
 /// Bytes of a payload that do not count toward [`MAX_EXPANSION`].
 const FREE_EXPANSION_BYTES: u64 = 1 << 20;
 
-/// Writes the object with this `path` to `out`. `payload` writes the uncompressed contents.
+/// Writes `object` to `out`. `digest` is that of its state, and `payload` writes the uncompressed
+/// contents.
 ///
 /// # Errors
 /// Returns the errors of `out` and `payload`.
-///
-/// # Panics
-/// Panics if `path` is too long for a label, which the name of an [`Object`] never is.
 pub fn seal(
     out: &mut dyn Write,
-    path: &str,
+    object: &Object,
+    digest: u64,
     keys: &WriteKeys,
     payload: Contents<'_>,
 ) -> io::Result<()> {
-    let mut body = Hashed::new(&mut *out, path);
+    let label = label(object);
+    let mut plaintext = |out: &mut dyn Write| {
+        write_skippable_frame(out, label.as_bytes())?;
+        write_skippable_frame(out, &digest.to_le_bytes())?;
+        compress(out, payload)
+    };
+
+    let mut body = Hashed::new(&mut *out, &label);
     match &keys.encryptor {
-        Some(encryptor) => encryptor.encrypt(&mut body, &mut |out| compress(out, path, payload))?,
-        None => compress(&mut body, path, payload)?,
+        Some(encryptor) => encryptor.encrypt(&mut body, &mut plaintext)?,
+        None => plaintext(&mut body)?,
     }
 
     let checksum = body.hasher.finalize();
@@ -48,12 +53,8 @@ pub fn seal(
     write_skippable_frame(out, &[*checksum.as_bytes(), mac].concat())
 }
 
-/// Writes the label, the compressed payload and the padding.
-fn compress(out: &mut dyn Write, path: &str, payload: Contents<'_>) -> io::Result<()> {
-    assert!(label(path).len() <= MAX_LABEL_BYTES as usize, "readers would reject {path}");
-
-    write_skippable_frame(out, label(path).as_bytes())?;
-
+/// Writes the compressed payload and the padding.
+fn compress(out: &mut dyn Write, payload: Contents<'_>) -> io::Result<()> {
     let mut encoder = zstd::Encoder::new(Counted { inner: out, bytes: 0 }, ZSTD_LEVEL)?;
     encoder.include_checksum(true)?;
     let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, Counted { inner: encoder, bytes: 0 });
@@ -70,8 +71,9 @@ fn compress(out: &mut dyn Write, path: &str, payload: Contents<'_>) -> io::Resul
     Ok(())
 }
 
-fn label(path: &str) -> String {
-    format!("{FORMAT} {path}")
+fn label(object: &Object) -> String {
+    let version = if object.timeline.is_legacy { 2 } else { 3 };
+    format!("oxetcd-backup/{version} {}", names::object(object))
 }
 
 /// Returns the bytes that begin a skippable frame with these `contents`.
@@ -84,7 +86,8 @@ fn write_skippable_frame(out: &mut dyn Write, contents: &[u8]) -> io::Result<()>
     out.write_all(contents)
 }
 
-/// Reads `object` from `stored`, and passes its payload to `consume`.
+/// Reads `object` from `stored`, and passes its payload to `consume`. Also returns the digest of
+/// its state, or 0 if release 0.1.0 wrote it.
 ///
 /// The object is verified only at its end. Whatever `consume` has done with the payload is
 /// therefore worthless if this fails.
@@ -97,23 +100,24 @@ pub fn unseal<T, E: From<io::Error>>(
     object: &Object,
     keys: &ReadKeys,
     consume: impl FnOnce(&mut dyn BufRead) -> Result<T, E>,
-) -> Result<T, E> {
+) -> Result<(T, u64), E> {
     keys.admit(object).map_err(io::Error::from)?;
-    let path = names::object(object);
-    let mut body = Hashed::new(stored.take(body_bytes(object)?), &path);
+    let label = label(object);
+    let mut body = Hashed::new(stored.take(body_bytes(object)?), &label);
 
     let result = {
         let mut plain: Box<dyn Read> = match &keys.decryptor {
             Some(decryptor) if object.is_encrypted => decryptor.decrypt(&mut body)?,
             _ => Box::new(&mut body),
         };
-        check_label(&mut plain, &path)?;
+        check_label(&mut plain, &label)?;
+        let digest = if object.timeline.is_legacy { 0 } else { read_digest(&mut plain)? };
 
         let mut decoder = zstd::Decoder::new(plain)?;
         decoder.window_log_max(MAX_WINDOW_LOG)?;
         let limit = object.size.saturating_mul(MAX_EXPANSION).saturating_add(FREE_EXPANSION_BYTES);
         let limited = Limited { inner: decoder, remaining: limit };
-        consume(&mut BufReader::with_capacity(BUFFER_BYTES, limited))?
+        (consume(&mut BufReader::with_capacity(BUFFER_BYTES, limited))?, digest)
     };
 
     check_trailer(body, &keys.auth)?;
@@ -126,7 +130,7 @@ pub fn unseal<T, E: From<io::Error>>(
 /// # Errors
 /// The object is damaged or forged, or `stored` failed.
 pub fn verify_checksum(stored: &mut dyn Read, object: &Object, auth: &AuthKeys) -> io::Result<()> {
-    let body = Hashed::new(stored.take(body_bytes(object)?), &names::object(object));
+    let body = Hashed::new(stored.take(body_bytes(object)?), &label(object));
     check_trailer(body, auth)
 }
 
@@ -136,20 +140,30 @@ fn body_bytes(object: &Object) -> io::Result<u64> {
     bytes.ok_or_else(|| invalid("it is truncated, or was not written by oxetcd"))
 }
 
-fn check_label(plain: &mut dyn Read, path: &str) -> io::Result<()> {
+fn read_skippable_frame(plain: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut header = [[0; 4]; 2];
     plain.read_exact(header.as_flattened_mut())?;
     let [SKIPPABLE_FRAME_MAGIC, len @ ..=MAX_LABEL_BYTES] = header.map(u32::from_le_bytes) else {
         return Err(invalid("it is corrupt or was not written by oxetcd"));
     };
 
-    let mut found = vec![0; len as usize];
-    plain.read_exact(&mut found)?;
-    if found != label(path).as_bytes() {
+    let mut contents = vec![0; len as usize];
+    plain.read_exact(&mut contents)?;
+    Ok(contents)
+}
+
+fn check_label(plain: &mut dyn Read, label: &str) -> io::Result<()> {
+    let found = read_skippable_frame(plain)?;
+    if found != label.as_bytes() {
         let found = String::from_utf8_lossy(&found);
         return Err(invalid(format!("it is a foreign object, labeled {found:?}")));
     }
     Ok(())
+}
+
+fn read_digest(plain: &mut dyn Read) -> io::Result<u64> {
+    let bytes = read_skippable_frame(plain)?.try_into();
+    bytes.map(u64::from_le_bytes).map_err(|_| invalid("it is corrupt: it has no digest"))
 }
 
 /// Reads the rest of `body`, and compares it with the trailer that follows.
@@ -178,10 +192,10 @@ struct Hashed<T> {
 }
 
 impl<T> Hashed<T> {
-    fn new(inner: T, path: &str) -> Hashed<T> {
+    fn new(inner: T, label: &str) -> Hashed<T> {
         let mut hasher = blake3::Hasher::new();
         // BLAKE3 is fastest if the body starts at a multiple of its chunk size.
-        let mut prefix = label(path).into_bytes();
+        let mut prefix = label.as_bytes().to_vec();
         prefix.resize(MAX_LABEL_BYTES as usize, 0);
         hasher.update(&prefix);
 

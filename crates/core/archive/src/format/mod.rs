@@ -1,13 +1,12 @@
 //! The contents of objects.
 //!
 //! ```text
-//! object = age(label + zstd(payload) + padding) + trailer      age is optional
+//! object = age(label + digest + zstd(payload) + padding) + trailer      age is optional
 //! ```
 //!
 //! The label holds the object's path, so that an object from elsewhere cannot pass for this one.
 //! The trailer holds a checksum, which an uploader can verify without the decryption key, and
-//! optionally a MAC. Label, padding and trailer are skippable frames, which the `zstd` tool
-//! ignores.
+//! optionally a MAC. All but the payload are skippable frames, which the `zstd` tool ignores.
 
 mod changes;
 mod envelope;

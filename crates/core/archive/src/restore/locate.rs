@@ -33,6 +33,8 @@ struct Step {
     time: Option<TimeRange>,
     /// Whether the change affects a restored cluster.
     has_effect: bool,
+    /// The new setting, if the change turns authentication on or off.
+    auth_switch: Option<bool>,
 }
 
 /// Locates targets, and remembers the objects that it could not read.
@@ -58,7 +60,7 @@ impl<'a> Locator<'a> {
     pub fn locate(&mut self, catalog: &Catalog, target: Target) -> Result<Located, Error> {
         let located = match (target, catalog.tip()) {
             (_, None) => Located::Outside,
-            (Target::Latest, Some(tip)) => Located::At(tip.end, time_of(catalog, &tip)),
+            (Target::Latest, Some(tip)) => Located::At(tip.end.point(), time_of(catalog, &tip)),
             (Target::Revision(revision), _) => self.locate_revision(catalog, revision)?,
             (Target::Time(unix_ms), _) => self.locate_time(catalog, unix_ms)?,
         };
@@ -79,7 +81,8 @@ impl<'a> Locator<'a> {
         let limit = first_later.map_or(u64::MAX, |object| object.end.position);
 
         let named = catalog.objects.iter().filter(|object| object.end.revision == revision);
-        let mut states: Vec<(Point, u64)> = named.map(|o| (o.end, o.time.latest_ms)).collect();
+        let mut states: Vec<(Point, u64)> =
+            named.map(|o| (o.end.point(), o.time.latest_ms)).collect();
 
         // Read the files that may have the change that created the revision.
         let created_by = states.first().map_or(limit, |(point, _)| point.position);
@@ -111,13 +114,45 @@ impl<'a> Locator<'a> {
         Ok(first.map_or(Located::Outside, |(point, time_ms)| Located::At(point, time_ms)))
     }
 
+    /// Returns the Unix time in milliseconds at which authentication was turned on, if it is off at
+    /// `point` and on when the revision of `point` ends.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn find_auth_enable(
+        &mut self,
+        catalog: &Catalog,
+        point: Point,
+    ) -> Result<Option<u64>, Error> {
+        let first_later =
+            catalog.objects.iter().find(|object| object.end.revision > point.revision);
+        let limit = first_later.map_or(u64::MAX, |object| object.end.position);
+        let files = catalog.objects.iter().filter(|object| {
+            object.end.position > point.position && object.start().is_some_and(|at| at < limit)
+        });
+
+        let mut switches = BTreeMap::new();
+        for step in self.read_steps(files.copied().collect())? {
+            let is_within =
+                step.point.position > point.position && step.point.revision == point.revision;
+            if is_within && let Some((is_on, time)) = step.auth_switch.zip(step.time) {
+                switches.insert(step.point.position, (is_on, time.latest_ms));
+            }
+        }
+
+        Ok(match (switches.values().next(), switches.values().next_back()) {
+            (Some((true, _)), Some((true, unix_ms))) => Some(*unix_ms),
+            _ => None,
+        })
+    }
+
     fn locate_time(&mut self, catalog: &Catalog, target_ms: u64) -> Result<Located, Error> {
         // Narrow the bounds by the objects' names.
         let mut bounds = Bounds { target_ms, before: None, after: None };
         let mut straddling = Vec::new();
         for object in &catalog.objects {
             let first_after = object.start().unwrap_or(object.end.position) + 1;
-            let is_decided = bounds.add(object.time, object.end, first_after);
+            let is_decided = bounds.add(object.time, object.end.point(), first_after);
             let is_change_file = object.start().is_some();
             if !is_decided && is_change_file {
                 straddling.push(*object);
@@ -149,7 +184,7 @@ impl<'a> Locator<'a> {
         for file in files {
             let read = |payload: &mut dyn BufRead| Ok(steps_of(payload, &file)?);
             match reader.next(|stored| format::unseal(stored, &file, self.keys, read)) {
-                Ok(more) => steps.extend(more),
+                Ok((more, _)) => steps.extend(more),
                 Err(Failure::Object(reason)) => self.unusable.push((file, reason)),
                 Err(Failure::Other(error)) => return Err(error),
             }
@@ -280,13 +315,15 @@ fn steps_of(payload: &mut dyn BufRead, file: &Object) -> io::Result<Vec<Step>> {
     while let Some(delta) = reader.next_delta()? {
         let time = (!steps.is_empty()).then(|| delta.time());
         let mut has_effect = false;
+        let mut auth_switch = None;
         while let Some(write) = reader.next_write()? {
             has_effect |= !write.is_about_members();
+            auth_switch = write.auth_switch().or(auth_switch);
         }
-        steps.push(Step { point: delta.point(), time, has_effect });
+        steps.push(Step { point: delta.point(), time, has_effect, auth_switch });
     }
 
-    if steps.last().map(|last| last.point) != Some(file.end) {
+    if !steps.last().is_some_and(|last| last.point.matches(&file.end.point())) {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(steps)

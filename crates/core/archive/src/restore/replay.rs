@@ -2,13 +2,14 @@
 //! file is worthless after any failure.
 
 use super::locate::FORKED;
-use super::{Observer, open_db};
+use super::{CACHE_BYTES, Observer, open_db};
 use crate::format::{self, ChangeReader, Failure, Invalid, ObjectReader, ReadKeys};
 use crate::{Error, Object, ObjectStore, Plan, Timeline, names};
 use bolt::Db;
 use disk::{OpenOptions, SharedDisk};
 use std::io::{self, BufRead, Read as _};
 use std::path::Path;
+use store::Store;
 use store::capture::{Point, Write};
 
 /// Bytes of a snapshot that are written at a time.
@@ -32,6 +33,8 @@ pub(super) struct Job<'a> {
 pub(super) struct Replayed {
     /// Whether the database has grown much by history that the cluster has compacted.
     pub has_excess_history: bool,
+    /// See [`Point::digest`].
+    pub digest: u64,
 }
 
 impl Job<'_> {
@@ -55,16 +58,18 @@ impl Job<'_> {
         observer.begin("downloading the snapshot", snapshot.size);
         let save = |payload: &mut dyn BufRead| self.save_snapshot(payload);
         let saved = reader.next(|stored| format::unseal(stored, snapshot, keys, save));
-        let db = saved.and_then(|()| self.open_snapshot()).map_err(|e| (snapshot, e))?;
+        let ((), digest) = saved.map_err(|e| (snapshot, e))?;
+        let db = self.open_snapshot().map_err(|e| (snapshot, e))?;
         let snapshot_bytes = db.size();
 
         let change_bytes = changes.iter().map(|file| file.size).fold(0, u64::saturating_add);
         observer.begin("replaying changes", change_bytes);
-        let mut replay = Replay::new(db, snapshot, self.target.position);
+        let mut replay = Replay::new(db, snapshot, digest, self.target.position);
         for file in changes {
             let apply = |payload: &mut dyn BufRead| replay.apply(file, payload);
-            let is_linked = reader.next(|stored| format::unseal(stored, file, keys, apply));
-            if !is_linked.map_err(|e| (file, e))? {
+            let applied = reader.next(|stored| format::unseal(stored, file, keys, apply));
+            let (is_linked, _) = applied.map_err(|e| (file, e))?;
+            if !is_linked {
                 return Err((file, forked(store, file)));
             }
         }
@@ -76,7 +81,32 @@ impl Job<'_> {
         replay.commit().map_err(|e| (last, e.into()))?;
 
         let has_grown = replay.db.size() > snapshot_bytes + snapshot_bytes / GROWTH_PARTS;
-        Ok(Replayed { has_excess_history: has_grown && replay.has_compaction })
+        let Replay { db, point, has_compaction, .. } = replay;
+        drop(db);
+
+        observer.begin("verifying the data", 0);
+        let digest = self.verify(point).map_err(|e| (snapshot, e))?;
+        Ok(Replayed { has_excess_history: has_grown && has_compaction, digest })
+    }
+
+    /// Recomputes the digest of the database, and compares it with that of `expected`. Each change
+    /// file has been found to continue the state before it, so a mismatch is the snapshot's fault.
+    fn verify(&self, expected: Point) -> Result<u64, Failure> {
+        let options =
+            store::Options { cache_bytes: CACHE_BYTES, capture_writes: true, ..Default::default() };
+        let store = Store::open(self.disk.clone(), self.path, options);
+        let (state, _) = store.map_err(|e| Error::Local(e.to_string()))?.publish();
+
+        let Point { revision, digest, .. } = state.point();
+        let mut is_right = expected.matches(&Point { revision, digest, ..expected });
+        if failpoint::mutant!("backupRestoreUnverified") {
+            is_right = true;
+        }
+        if !is_right {
+            let reason = "the data that it leads to is not what the cluster had";
+            return Err(Failure::Object(Invalid::Contents(reason.to_owned())));
+        }
+        Ok(digest)
     }
 
     /// Writes an etcd snapshot to the path, without its SHA-256. The object's own checksum covers
@@ -132,11 +162,11 @@ struct Replay {
 }
 
 impl Replay {
-    fn new(db: Db, snapshot: &Object, target: u64) -> Replay {
+    fn new(db: Db, snapshot: &Object, digest: u64, target: u64) -> Replay {
         Replay {
             db,
             target,
-            point: snapshot.end,
+            point: Point { digest, ..snapshot.end.point() },
             timeline: snapshot.timeline,
             pending: Vec::new(),
             pending_bytes: 0,
@@ -146,8 +176,10 @@ impl Replay {
 
     /// Returns whether `point`, which a file of `timeline` passes through, is the current state.
     fn is_at(&self, point: Point, timeline: Timeline) -> bool {
-        // Only an unauthenticated record says that two timelines have one history.
-        let is_proven = point.fingerprint != 0 && point.fingerprint == self.point.fingerprint;
+        // Only an unauthenticated record says that two timelines have one history. A file with
+        // digests needs no other proof, because its result is verified.
+        let has_fingerprint = point.fingerprint != 0 && point.fingerprint == self.point.fingerprint;
+        let is_proven = has_fingerprint || point.digest != 0;
         point.matches(&self.point) && (is_proven || timeline == self.timeline)
     }
 
@@ -172,7 +204,7 @@ impl Replay {
             }
         }
 
-        if last != Some(file.end) {
+        if !last.is_some_and(|last| last.matches(&file.end.point())) {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         Ok(is_linked)

@@ -1,6 +1,6 @@
 //! Chooses the first revision of a restored cluster.
 
-use crate::{Catalog, Inventory, Timeline};
+use crate::{Catalog, Inventory, Timeline, legacy};
 use api::Revision;
 
 /// The revision that a restored cluster stays below. lua-cjson, which APISIX uses, prints only 14
@@ -19,10 +19,15 @@ const REVISIONS_PER_MS: i64 = 20;
 /// store, so the time since each timeline's end counts too. A wrong clock can use up only a
 /// sixteenth of the revisions that are left below [`REVISION_LIMIT`], which covers ten years.
 pub fn revision_after_restore(now_ms: u64, inventory: &Inventory, timeline: Timeline) -> Revision {
-    // Each timeline is last known from its newest object, and from its claim.
+    // Each timeline is last known from its newest object, or from its claim in release 0.1.0.
     let tips = inventory.catalogs.values().filter_map(Catalog::tip);
     let tips = tips.map(|tip| (tip.timeline, tip.end.revision, tip.time.latest_ms));
-    let claims = inventory.claims().map(|c| (c.timeline, c.point.revision, c.time_ms));
+    let claims = legacy::records(inventory).filter_map(|record| match record {
+        legacy::Record::Claim { timeline, state, time_ms, .. } => {
+            Some((timeline, state.revision, time_ms))
+        }
+        _ => None,
+    });
 
     // No restore jumps further than this, so a higher revision is a stray name.
     let own_tip = inventory.catalogs.get(&timeline).and_then(Catalog::tip);

@@ -2,29 +2,34 @@
 //!
 //! Every member buffers its recent changes and runs an [`Uploader`], which hands out [`Task`]s for
 //! a [`Worker`]. Normally only the leader's uploads anything. Only applied entries are uploaded,
-//! and change files may overlap, so the members of one cluster need no lock: a deposed leader can
-//! only duplicate work. The buffer is bounded. If it overflows, a new snapshot ends the gap.
+//! and change files may overlap, so writers need no lock: a deposed leader can only duplicate work.
+//! The buffer is bounded. If it overflows, a new snapshot ends the gap.
 
 mod buffer;
-mod ownership;
+mod check;
+mod descent;
+mod listing;
 mod retention;
+mod schedule;
 mod stored;
 mod tasks;
 
-pub use ownership::OwnershipStatus;
+pub use check::Progress;
+pub use descent::{Descent, Observation, Standing};
+pub use listing::{ListRequest, Listing};
 pub use retention::{Expired, Retention};
 pub use tasks::{
-    Confirmation, Database, Destination, ListRequest, Listing, Outcome, Source, Task, TaskKind,
-    Worker,
+    Confirmation, Database, Destination, Facts, Outcome, Source, Task, TaskKind, Worker,
 };
 
 use crate::clock::StoreClock;
 use crate::format::Invalid;
-use crate::{Error, Kind, Now, Object, Period, Record, TimeRange, Timeline};
+use crate::{Error, Graph, Inventory, Kind, Now, Object, Period, Record, Secret};
+use crate::{TimeRange, Timeline, legacy};
 use api::{ClusterId, Term};
 use buffer::{Buffer, TimedDelta};
-use ownership::Ownership;
 use retention::Uptime;
+use schedule::Schedule;
 use std::collections::{BTreeMap, BTreeSet};
 use store::capture::{Delta, Point};
 use stored::Stored;
@@ -36,8 +41,20 @@ const FILE_BYTES: usize = 16 << 20;
 const LIST_INTERVALS: u64 = 30;
 /// Upload intervals between two listings of a follower that knows no restore point.
 const SEARCH_INTERVALS: u64 = 5;
-/// Maximum time between two listings while a leader waits for its timeline, in milliseconds.
-const WAITING_LIST_MS: u64 = 1000;
+/// Upload intervals between two looks for new records. Each costs as much as an upload.
+const POLL_INTERVALS: u64 = 3;
+/// Maximum time between two looks for new records, in milliseconds.
+const MAX_POLL_MS: u64 = 30_000;
+/// Upload intervals between two marks. With the default interval, an idle cluster's backup then
+/// looks at most two minutes old.
+const MARK_INTERVALS: u64 = 12;
+/// Maximum time between two listings after a failure or before a verdict, in milliseconds.
+const RETRY_LIST_MS: u64 = 1000;
+/// Number of rounds in which a new leader adds an entry, verdicts, links and an announcement.
+const USUAL_PUTS: u32 = 4;
+/// Time that a leader gives a quorum to show whose data is right, in milliseconds. Members compare
+/// their data every two seconds.
+const VERDICT_MS: u64 = 10_000;
 /// Every Nth listing goes back to the newest snapshot, to notice deleted objects.
 const FULL_LISTING_EVERY: u64 = 20;
 /// Number of objects that providers list with one request. Up to this many, every listing is full.
@@ -66,10 +83,12 @@ const WARNING_INTERVAL_MS: u64 = 10_000;
 #[derive(Clone, Debug)]
 pub struct Config {
     pub cluster_id: ClusterId,
-    /// A random number for the names of new timelines.
+    /// A random number for the name of the probe that reads the store's clock.
     pub nonce: u32,
     /// See [`WriteKeys::id`](crate::format::WriteKeys::id).
     pub key_id: u32,
+    /// Whether the uploader encrypts, or an operator has turned that off explicitly.
+    pub may_follow_encrypted: bool,
     /// Time between two change files, in milliseconds.
     pub interval_ms: u64,
     /// Time between two snapshots, in milliseconds.
@@ -85,13 +104,10 @@ pub struct Config {
 /// Something that the operator should hear about.
 #[derive(Debug)]
 pub enum Notice {
-    /// The uploader now has proof that this timeline is its cluster's. Pass it to
-    /// [`Uploader::new`] after a restart in the same data directory.
-    Timeline(Timeline),
-    /// The cluster with this timeline has a new status, other than waiting.
-    Ownership(Timeline, OwnershipStatus),
-    /// This cluster has objected to another one's claim.
-    Objected(Timeline),
+    /// The leader writes this timeline, and has this standing. One of the two is new.
+    Standing(Timeline, Standing),
+    /// A quorum has outvoted the member that uploaded the state of this timeline at this position.
+    Outvoted(Timeline, u64),
     /// This snapshot was uploaded.
     Snapshot(Object),
     /// This object is damaged, so a new snapshot follows.
@@ -115,6 +131,8 @@ pub struct Status {
     pub age_ms: u64,
     /// Whether another cluster's use of the URL needs an operator's decision.
     pub has_conflict: bool,
+    /// What the last listing has shown.
+    pub sighting: Option<Sighting>,
     pub uploaded_bytes: u64,
     /// Number of failed tasks.
     pub failures: u64,
@@ -124,35 +142,15 @@ pub struct Status {
     pub overflows: u64,
 }
 
-/// Which tasks run, and when each kind is next due on the monotonic clock.
-#[derive(Debug, Default)]
-struct Schedule {
-    running: BTreeSet<TaskKind>,
-    due_ms: BTreeMap<TaskKind, u64>,
-}
-
-impl Schedule {
-    fn is_due(&self, kind: TaskKind, now: Now) -> bool {
-        let due_ms = self.due_ms.get(&kind).copied().unwrap_or(0);
-        !self.running.contains(&kind) && now.monotonic_ms >= due_ms
-    }
-
-    /// Returns whether a task may start now. If so, the next one is due `interval_ms` later.
-    fn take_due(&mut self, kind: TaskKind, now: Now, interval_ms: u64) -> bool {
-        let is_due = self.is_due(kind, now);
-        if is_due {
-            self.delay(kind, now, interval_ms);
-        }
-        is_due
-    }
-
-    fn delay(&mut self, kind: TaskKind, now: Now, delay_ms: u64) {
-        self.due_ms.insert(kind, now.monotonic_ms.saturating_add(delay_ms));
-    }
-
-    fn hurry(&mut self, kind: TaskKind) {
-        self.due_ms.remove(&kind);
-    }
+/// What a listing has shown. Members that use one store see each other's snapshots.
+#[derive(Clone, Copy, Debug)]
+pub struct Sighting {
+    /// The newest snapshot, whichever cluster it belongs to.
+    pub snapshot: Option<Object>,
+    /// When a listing that showed it first ended, on the monotonic clock.
+    pub since_ms: u64,
+    /// When the last listing began, on the monotonic clock.
+    pub listed_ms: u64,
 }
 
 /// One member's part in continuous backup.
@@ -160,11 +158,11 @@ impl Schedule {
 /// The leader uploads new changes and snapshots. Followers upload missing changes in two cases:
 /// after a leader change, because the new leader may have lost its buffer in a restart, and when
 /// the leader's uploads stall for a listing interval.
-#[derive(Debug)]
 pub struct Uploader {
     config: Config,
     buffer: Buffer,
-    ownership: Ownership,
+    descent: Descent,
+    secret: Secret,
     stored: Stored,
     schedule: Schedule,
     clock: Option<StoreClock>,
@@ -181,10 +179,12 @@ pub struct Uploader {
     listings: u64,
     /// The end of the buffer at the last listing.
     listed_end: u64,
-    /// The records at the last listing or poll.
-    records: BTreeSet<Record>,
-    /// The records that this leader must add.
-    new_records: Vec<Record>,
+    /// The last listing, without the change files that are not the last of their timeline.
+    outline: Option<Inventory>,
+    /// Number of listings in a row that have called for new records.
+    puts_in_a_row: u32,
+    /// When a listing first showed other data than this member's, on the monotonic clock.
+    differs_since_ms: Option<u64>,
 
     /// Position up to which this member uploads missing changes even as a follower.
     fill_until: u64,
@@ -194,6 +194,7 @@ pub struct Uploader {
     served_requests: BTreeSet<Record>,
     /// Upload intervals to wait after the next failed snapshot.
     snapshot_backoff: u64,
+    check_progress: Progress,
 
     /// The monotonic time until which the last listing counts as evidence.
     listing_expires_ms: u64,
@@ -205,15 +206,16 @@ pub struct Uploader {
     warned: Option<(u64, TaskKind)>,
 }
 
+api::debug_without_secrets!(Uploader { config, descent, stored, schedule, is_leader, status });
+
 impl Uploader {
-    /// Creates the uploader of a member whose state is at `base`. `proven` is the last
-    /// [`Notice::Timeline`] from before a restart. It must be `None` unless the data directory is
-    /// certainly the same, and not a copy.
-    pub fn new(config: Config, base: Point, proven: Option<Timeline>) -> Uploader {
+    /// Creates the uploader of a member whose state is at `base`.
+    pub fn new(config: Config, base: Point) -> Uploader {
         Uploader {
             buffer: Buffer::new(base, config.buffer_bytes),
-            ownership: Ownership::new(proven),
-            stored: Stored::new(config.key_id),
+            descent: Descent::default(),
+            secret: Secret::PUBLIC,
+            stored: Stored::default(),
             schedule: Schedule::default(),
             config,
             clock: None,
@@ -226,14 +228,16 @@ impl Uploader {
             is_listed: false,
             listings: 0,
             listed_end: 0,
-            records: BTreeSet::new(),
-            new_records: Vec::new(),
+            outline: None,
+            puts_in_a_row: 0,
+            differs_since_ms: None,
 
             fill_until: 0,
             is_mark_due: false,
             is_snapshot_wanted: false,
             served_requests: BTreeSet::new(),
             snapshot_backoff: 1,
+            check_progress: Progress::default(),
 
             listing_expires_ms: 0,
             restorable_until_ms: 0,
@@ -325,8 +329,7 @@ impl Uploader {
     pub fn is_draining(&self) -> bool {
         let has_changes = self.buffer.start() < self.fill_until;
         let has_mark = self.is_mark_due || self.schedule.running.contains(&TaskKind::Mark);
-        let may_upload = self.is_listed && self.ownership.writable().is_some();
-        may_upload && self.stored.has_base() && (has_changes || has_mark)
+        self.writable().is_some() && (has_changes && self.continues_store() || has_mark)
     }
 
     /// Returns the notices since the last call.
@@ -336,13 +339,11 @@ impl Uploader {
 
     /// Returns the state of the backup at `now`.
     pub fn status(&mut self, now: Now) -> Status {
-        let ownership = self.ownership.status();
-        let restorable = match ownership {
-            OwnershipStatus::Current if !self.stored.has_stranded_objects() => {
-                self.stored.restorable()
-            }
-            _ => None,
-        };
+        let Descent { standing, records, .. } = &self.descent;
+        let lacks_links = self.is_leader && !records.is_empty();
+        let is_tip = matches!(standing, Standing::Sole | Standing::Shared) && !lacks_links;
+        let is_complete = !self.stored.has_stranded_objects() && !self.descent.needs_announcement;
+        let restorable = if is_tip && is_complete { self.stored.restorable() } else { None };
 
         if let Some(restorable) = restorable {
             let until_ms = self.complete_until_ms(now, restorable.end.position);
@@ -355,8 +356,8 @@ impl Uploader {
             restorable,
             age_ms: age_ms.max(u64::from(restorable.is_none())),
             has_conflict: matches!(
-                ownership,
-                OwnershipStatus::Rival(_) | OwnershipStatus::Silenced
+                self.descent.standing,
+                Standing::Conflict(_) | Standing::Dropped
             ),
             ..self.status
         }
@@ -388,11 +389,21 @@ impl Uploader {
         Some(task)
     }
 
+    /// Returns the timeline to which this member uploads, once the store has its links.
+    fn writable(&self) -> Option<Timeline> {
+        let is_wanted = self.is_listed && self.descent.standing != Standing::Dropped;
+        if is_wanted { self.descent.timeline } else { None }
+    }
+
     /// Returns where to upload, if this member may do so now.
     fn destination(&self, now: Now) -> Option<Destination> {
-        let timeline = self.ownership.writable()?;
+        if !self.descent.records.is_empty() {
+            return None;
+        }
+
+        let timeline = self.writable()?;
         let uptime_ms = self.uptime?.ms_at(now);
-        self.is_listed.then_some(Destination { timeline, clock: self.clock?, uptime_ms })
+        Some(Destination { timeline, secret: self.secret, clock: self.clock?, uptime_ms })
     }
 
     fn next_control_task(&mut self, now: Now) -> Option<Task> {
@@ -402,19 +413,48 @@ impl Uploader {
             return None;
         }
 
-        let new_records = std::mem::take(&mut self.new_records);
-        if self.is_leader && self.is_listed && !new_records.is_empty() {
-            return Some(Task::Put(new_records));
+        if self.is_listed
+            && let Some(task) = self.next_record()
+        {
+            return Some(task);
         }
         if self.schedule.take_due(TaskKind::List, now, self.config.interval_ms) {
             return Some(Task::List(self.begin_listing(now)));
         }
 
-        let poll_ms = self.ownership.poll_ms(&self.config);
-        if self.is_leader && self.schedule.take_due(TaskKind::Poll, now, poll_ms) {
+        if self.is_leader && self.schedule.take_due(TaskKind::Poll, now, self.poll_ms()) {
             return Some(Task::Poll);
         }
         None
+    }
+
+    fn poll_ms(&self) -> u64 {
+        self.config.interval_ms.saturating_mul(POLL_INTERVALS).min(MAX_POLL_MS)
+    }
+
+    /// Returns the task that adds what the last listing has shown to be missing.
+    fn next_record(&self) -> Option<Task> {
+        let Descent { timeline, records, standing, .. } = &self.descent;
+        let has_changes = self.buffer.start() < self.fill_until && self.continues_store();
+        if !records.is_empty() && *standing != Standing::Dropped && (self.is_leader || has_changes)
+        {
+            return Some(Task::Put(records.clone()));
+        }
+        if !self.is_leader {
+            return None;
+        }
+
+        if self.descent.needs_entry {
+            return Some(Task::Entry { live: None });
+        }
+        if self.descent.needs_announcement {
+            return Some(Task::Entry { live: *timeline });
+        }
+
+        let barrier = Record::Legacy(legacy::BARRIER);
+        let is_backed_up = *standing == Standing::Sole && self.stored.restorable().is_some();
+        let lacks_barrier = !self.outline.as_ref()?.records.contains(&barrier);
+        (is_backed_up && lacks_barrier).then(|| Task::Put(vec![barrier]))
     }
 
     fn begin_listing(&mut self, now: Now) -> ListRequest {
@@ -424,13 +464,30 @@ impl Uploader {
         let is_full = self.stored.len() < LISTING_PAGE
             || self.is_listed && self.listings.is_multiple_of(FULL_LISTING_EVERY);
         let known = if is_full { None } else { self.stored.restorable() };
-        let needs_clock = self.clock.is_none_or(|clock| clock.age_ms(now) >= CLOCK_INTERVAL_MS);
+        let own_floor = known.map(|object| object.end.position.min(self.buffer.start()));
 
+        // Of another cluster's timeline, only the end matters.
+        let mut floors = BTreeMap::new();
+        let mut ends = BTreeMap::new();
+        for (timeline, catalog) in self.outline.iter().flat_map(|outline| &outline.catalogs) {
+            let Some(end) = catalog.tip().map(|tip| tip.end.position) else { continue };
+            let floor = match self.descent.log.0.get(timeline) {
+                Some(limit) if end > *limit => own_floor.map(|floor| floor.min(end)),
+                None if self.descent.timeline.is_some() => Some(end),
+                _ => own_floor,
+            };
+
+            ends.insert(*timeline, end);
+            floors.extend(floor.map(|floor| (*timeline, floor)));
+        }
+
+        let needs_clock = self.clock.is_none_or(|clock| clock.age_ms(now) >= CLOCK_INTERVAL_MS);
         ListRequest {
             cluster_id: self.config.cluster_id,
-            current: self.ownership.timeline(),
             buffer_start: self.buffer.start(),
-            known_until: known.map(|object| object.end.position),
+            ends: self.outline.is_some().then_some(ends),
+            floors,
+            turn: (self.is_leader && self.is_listed).then_some(self.listings as usize),
             probe: needs_clock.then_some(self.config.nonce),
         }
     }
@@ -466,6 +523,12 @@ impl Uploader {
         self.stored.restorable().is_some_and(|last| last.end.position >= self.buffer.start())
     }
 
+    /// Returns whether the store has the very state that the buffer starts from.
+    fn continues_store(&self) -> bool {
+        let base = self.buffer.point(self.buffer.start());
+        base.is_some_and(|base| self.stored.leads_to(self.secret.name(base)))
+    }
+
     fn next_changes(&mut self, to: Destination) -> Option<Task> {
         self.release_covered();
 
@@ -474,7 +537,7 @@ impl Uploader {
         let may_upload = if self.is_leader {
             self.chain_reaches_buffer() || self.buffer.exceeds_percent(50)
         } else {
-            self.stored.has_base()
+            self.continues_store()
         };
         if !may_upload {
             return None;
@@ -488,7 +551,7 @@ impl Uploader {
         let mut deltas = Vec::new();
         let mut bytes = 0;
         for delta in (start + 1..=end).map_while(|position| self.buffer.get(position)) {
-            if bytes >= FILE_BYTES {
+            if bytes >= FILE_BYTES || delta.delta.point.term.0 > to.timeline.number {
                 break;
             }
             bytes += delta.bytes();
@@ -500,36 +563,35 @@ impl Uploader {
             self.schedule.hurry(TaskKind::Changes);
         }
 
-        // A member does not know the fingerprint of the state that it has started with.
-        let mut base = self.buffer.point(start)?;
-        if base.fingerprint == 0 {
-            base.fingerprint = self.stored.fingerprint_at(start);
-        }
-        Some(Task::Changes { to, base, deltas })
+        Some(Task::Changes { to, base: self.buffer.point(start)?, deltas })
     }
 
     fn next_mark(&mut self, now: Now, to: Destination) -> Option<Task> {
         let is_filling = !self.is_leader && self.buffer.start() < self.fill_until;
-        if !self.is_mark_due || is_filling || !self.schedule.is_due(TaskKind::Mark, now) {
+        let is_periodic = self.is_leader && self.schedule.is_due(TaskKind::Mark, now);
+        let is_running = self.schedule.running.contains(&TaskKind::Mark);
+        if !(self.is_mark_due || is_periodic) || is_filling || is_running {
             return None;
         }
         self.is_mark_due = false;
 
-        if !self.chain_reaches_buffer() {
+        let end = self.stored.restorable()?.end;
+        let is_nameable = end.term.0 <= to.timeline.number && end.secret() == to.secret.id();
+        if !self.chain_reaches_buffer() || !is_nameable {
             return None;
         }
-        let end = self.stored.restorable()?.end;
-        let start = match self.confirmation {
-            Some(last) if last.point.position <= end.position => Some(last.at),
-            _ => None,
-        };
+        let interval_ms = self.config.interval_ms.saturating_mul(MARK_INTERVALS);
+        self.schedule.delay(TaskKind::Mark, now, interval_ms);
 
-        let outdated = self.stored.take_marks(end.position);
-        Some(Task::Mark { to, end, period: Period { start, end: now }, outdated })
+        // A member that has stopped leading may be shutting down, and then cannot read anymore.
+        let confirmation = if self.is_leader { None } else { self.confirmation };
+        let outdated = self.stored.take_marks(to.timeline, end.position);
+        Some(Task::Mark { to, end, confirmation, outdated })
     }
 
     fn snapshot_requests(&self) -> impl Iterator<Item = Record> {
-        self.records.iter().copied().filter(|record| matches!(record, Record::SnapshotRequest(_)))
+        let records = self.outline.iter().flat_map(|outline| &outline.records).copied();
+        records.filter(|record| matches!(record, Record::SnapshotRequest(_)))
     }
 
     fn needs_snapshot(&self, now: TimeRange) -> bool {
@@ -566,7 +628,7 @@ impl Uploader {
 
         if check_interval_ms > 0 && self.schedule.take_due(TaskKind::Check, now, check_interval_ms)
         {
-            return Some(Task::Check(self.stored.plan()?.objects()));
+            return Some(Task::Check(self.stored.plan()?.objects(), self.check_progress));
         }
 
         let prune_interval_ms = retention_ms.min(PRUNE_INTERVAL_MS);
@@ -595,14 +657,16 @@ impl Uploader {
 
         match outcome {
             Outcome::Listed(listing) => self.on_listed(now, *listing),
-            Outcome::Polled(records) => {
-                if records != self.records {
+            Outcome::Polled(control) => {
+                if self.has_news(&control) {
                     self.schedule.hurry(TaskKind::List);
                 }
             }
-            Outcome::Put => self.schedule.hurry(TaskKind::List),
+            Outcome::Put => self.on_put(now),
             Outcome::Uploaded(object) => self.on_uploaded(object),
-            Outcome::Checked(damaged) => {
+            Outcome::Outdated => self.is_snapshot_wanted = true,
+            Outcome::Checked(damaged, progress) => {
+                self.check_progress = progress;
                 for (object, reason) in damaged {
                     self.on_damaged(object, reason);
                 }
@@ -612,19 +676,41 @@ impl Uploader {
         }
     }
 
-    fn on_failed(&mut self, now: Now, kind: TaskKind, error: Error) {
+    /// Returns whether `control` has other records than the last listing, or a mark that another
+    /// cluster has added since.
+    fn has_news(&self, control: &Inventory) -> bool {
+        let Some(outline) = &self.outline else { return false };
+        let is_new = |mark: Object| {
+            let is_own = self.descent.log.has(mark.timeline, mark.end.position)
+                && mark.end.position <= self.buffer.end();
+            let known = outline.catalogs.get(&mark.timeline);
+            !is_own && known.is_none_or(|catalog| !catalog.objects.contains(&mark))
+        };
+
+        control.records != outline.records || control.objects().any(is_new)
+    }
+
+    /// Counts a failure, and reports it unless another has just been reported.
+    fn report(&mut self, now: Now, kind: TaskKind, error: Error) {
         self.status.failures += 1;
         if self.warned.is_none_or(|(at_ms, _)| now.monotonic_ms >= at_ms + WARNING_INTERVAL_MS) {
             self.warned = Some((now.monotonic_ms, kind));
             self.notices.push(Notice::Failed(error));
         }
+    }
+
+    fn on_failed(&mut self, now: Now, kind: TaskKind, error: Error) {
+        self.report(now, kind, error);
 
         let interval_ms = self.config.interval_ms;
         match kind {
             TaskKind::List | TaskKind::Poll | TaskKind::Put => {
-                self.ownership.restart_probation();
+                let delay_ms = interval_ms.min(RETRY_LIST_MS);
                 self.listing_expires_ms = self.listing_expires_ms.min(now.monotonic_ms);
-                self.schedule.delay(TaskKind::List, now, interval_ms.min(WAITING_LIST_MS));
+                self.schedule.delay(TaskKind::List, now, delay_ms);
+
+                // The record may have been stored, so look before writing it again.
+                self.is_listed &= kind != TaskKind::Put;
             }
             TaskKind::Changes => self.schedule.delay(kind, now, interval_ms),
             TaskKind::Snapshot => {
@@ -640,6 +726,15 @@ impl Uploader {
         }
     }
 
+    /// Lists the new records. A store that never shows them must not cause an endless, costly loop.
+    fn on_put(&mut self, now: Now) {
+        self.relist();
+        self.puts_in_a_row += 1;
+        if self.puts_in_a_row > USUAL_PUTS {
+            self.schedule.delay(TaskKind::List, now, self.config.interval_ms);
+        }
+    }
+
     fn on_uploaded(&mut self, object: Object) {
         self.status.uploaded_bytes += object.size;
         if object.kind == Kind::Snapshot {
@@ -649,9 +744,20 @@ impl Uploader {
             self.notices.push(Notice::Snapshot(object));
         }
 
-        if Some(object.timeline) == self.ownership.timeline() {
-            self.stored.insert(object);
-            self.release_covered();
+        if !self.descent.log.has(object.timeline, object.end.position) {
+            return;
+        }
+
+        // Other clusters poll only the marks, so the first object of a timeline needs one.
+        let is_first = self.stored.restorable().is_none_or(|last| last.timeline != object.timeline);
+        self.is_mark_due |= is_first && self.is_leader && object.kind != Kind::Mark;
+        self.stored.insert(object);
+        self.release_covered();
+
+        // With other data, this cluster no longer shares a tip.
+        if self.descent.standing == Standing::Shared && object.kind != Kind::Mark {
+            self.descent.standing = Standing::Unknown;
+            self.relist();
         }
     }
 
@@ -667,18 +773,15 @@ impl Uploader {
         self.schedule.hurry(TaskKind::Snapshot);
     }
 
-    fn on_listed(&mut self, now: Now, listing: Listing) {
+    fn on_listed(&mut self, now: Now, mut listing: Listing) {
         self.confirm(listing.confirmation);
         self.update_clocks(now, &listing);
+        self.update_sighting(now, &listing);
 
-        let could_upload_before = self.is_listed && self.chain_reaches_buffer();
-        self.update_ownership(now, &listing);
-        self.update_stored(&listing);
-
-        if listing.inventory.records != self.records {
-            self.records = listing.inventory.records;
-            self.schedule.hurry(TaskKind::Snapshot);
-        }
+        let could_upload_before = self.destination(now).is_some() && self.chain_reaches_buffer();
+        let resized = self.stored.complete(&mut listing);
+        self.update_descent(now, &listing);
+        self.update_stored(&listing, resized);
 
         // Step in for a leader that has not uploaded changes within a whole listing interval.
         let overdue = std::mem::replace(&mut self.listed_end, self.buffer.end());
@@ -687,13 +790,37 @@ impl Uploader {
         }
 
         // Schedule the work that follows from the listing.
+        if self.outline.as_ref().is_none_or(|old| old.records != listing.inventory.records) {
+            self.schedule.hurry(TaskKind::Snapshot);
+        }
         if !could_upload_before {
             self.schedule.hurry(TaskKind::Changes);
         }
         self.is_listed = true;
         self.listings += 1;
-        self.is_mark_due |= self.is_leader;
+        if self.next_record().is_none() {
+            self.puts_in_a_row = 0;
+        }
         self.schedule_listing(now, listing.started);
+        self.keep_outline(listing.inventory);
+    }
+
+    fn keep_outline(&mut self, mut inventory: Inventory) {
+        for catalog in inventory.catalogs.values_mut() {
+            let tip = catalog.tip();
+            catalog.objects.retain(|object| object.start().is_none() || Some(*object) == tip);
+        }
+        self.outline = Some(inventory);
+    }
+
+    fn update_sighting(&mut self, now: Now, listing: &Listing) {
+        let snapshots = listing.inventory.objects().filter(Object::is_snapshot);
+        let snapshot = snapshots.max_by_key(|snapshot| snapshot.uptime_ms);
+
+        let earlier = self.status.sighting.filter(|earlier| earlier.snapshot == snapshot);
+        let since_ms = earlier.map_or(now.monotonic_ms, |earlier| earlier.since_ms);
+        let listed_ms = listing.started.monotonic_ms;
+        self.status.sighting = Some(Sighting { snapshot, since_ms, listed_ms });
     }
 
     /// Updates the uptime and the store's clock from `listing`, and reports if the clocks differ.
@@ -709,56 +836,80 @@ impl Uploader {
         }
     }
 
-    /// Takes the timeline's objects from `listing`, and drops the deltas that they cover.
-    fn update_stored(&mut self, listing: &Listing) {
-        let timeline = self.ownership.timeline();
-        let resized = self.stored.replace(timeline, listing, self.is_leader);
+    /// Takes the objects of this member's log from `listing`, and drops the deltas that they cover.
+    fn update_stored(&mut self, listing: &Listing, resized: Vec<Object>) {
+        self.secret = listing.secret;
+        let catalog = self.descent.log.catalog(&listing.inventory);
+        self.stored.replace(catalog, self.config.key_id, self.secret, self.is_leader);
+
         for object in resized {
             let reason = Invalid::Contents("its size has changed".to_owned());
             self.on_damaged(object, reason);
         }
-
         self.release_covered();
     }
 
-    /// Decides from `listing` which timeline this cluster may write, and reports what has changed.
-    fn update_ownership(&mut self, now: Now, listing: &Listing) {
-        let old_proven = self.ownership.proven();
-        let old_status = self.ownership.status().clone();
-        let old_poll_ms = self.ownership.poll_ms(&self.config);
-        let missing_records =
-            self.ownership.update(now, &self.config, listing, &self.buffer, self.is_leader);
+    /// Decides from `listing` what this member writes, and reports what has changed.
+    fn update_descent(&mut self, now: Now, listing: &Listing) {
+        let since_ms = self.differs_since_ms.unwrap_or(now.monotonic_ms);
+        let observation = Observation {
+            inventory: &listing.inventory,
+            facts: &listing.facts,
+            latest: listing.confirmation.point,
+            state_at: &|position| self.buffer.point(position),
+            cluster_id: self.config.cluster_id,
+            secret: listing.secret,
+            key_id: self.config.key_id,
+            previous: self.descent.timeline,
+            is_leader: self.is_leader,
+            has_awaited_verdict: now.monotonic_ms >= since_ms + VERDICT_MS,
+        };
+        let mut descent = observation.decide();
+        self.differs_since_ms = descent.has_difference.then_some(since_ms);
 
-        if self.ownership.poll_ms(&self.config) < old_poll_ms {
-            self.schedule.hurry(TaskKind::Poll);
-        }
-
-        // Only the leader adds records.
-        if self.is_leader {
-            for record in &missing_records {
-                if let Record::Objection { claimant, .. } = record {
-                    self.notices.push(Notice::Objected(*claimant));
-                }
+        if let Err(error) = self.check_encryption(&listing.inventory) {
+            descent = Descent { timeline: None, log: descent.log, ..Descent::default() };
+            if self.is_leader {
+                self.report(now, TaskKind::Snapshot, error);
             }
-            self.new_records = missing_records;
         }
 
-        // Report a newly proven timeline.
-        let Some(timeline) = self.ownership.timeline() else { return };
-        let has_proof = self.ownership.proven().is_some();
-        let is_new = self.listings == 0 || old_proven != Some(timeline);
-        if is_new && has_proof {
-            self.notices.push(Notice::Timeline(timeline));
+        for record in &descent.records {
+            if let Record::Outvoted { timeline, position, .. } = *record {
+                self.notices.push(Notice::Outvoted(timeline, position));
+            }
         }
 
-        // Report a new status, unless it is only provisional.
-        let status = self.ownership.status();
-        let is_observing = *status == OwnershipStatus::Current && !has_proof;
-        let is_provisional = *status == OwnershipStatus::Waiting || is_observing;
-        if *status != old_status && !is_provisional {
-            self.notices.push(Notice::Ownership(timeline, status.clone()));
+        let old = std::mem::replace(&mut self.descent, descent);
+        let Descent { timeline, standing, .. } = &self.descent;
+        if let Some(timeline) = *timeline
+            && self.is_leader
+            && (old.timeline != Some(timeline) || old.standing != *standing)
+        {
+            self.notices.push(Notice::Standing(timeline, standing.clone()));
             self.schedule.hurry(TaskKind::Snapshot);
         }
+    }
+
+    /// Fails if this member would put plaintext into an encrypted backup by mistake.
+    fn check_encryption(&self, inventory: &Inventory) -> Result<(), Error> {
+        if failpoint::mutant!("backupUploadsPlaintext") {
+            return Ok(());
+        }
+        if self.config.may_follow_encrypted {
+            return Ok(());
+        }
+
+        let graph = Graph::new(inventory);
+        let newest_snapshot = |tip| graph.catalog(tip).snapshots().next_back();
+        if graph.tips().into_iter().filter_map(newest_snapshot).any(|s| s.is_encrypted) {
+            return Err(Error::Config(
+                "the backup is encrypted, but this member has no --backup-recipients; set them, or \
+                 set --backup-recipients=none to stop encrypting"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
     }
 
     /// Schedules the listing after the one that has `started` and is complete `now`.
@@ -766,9 +917,10 @@ impl Uploader {
         let interval_ms = self.config.interval_ms;
         let usual_ms = interval_ms.saturating_mul(LIST_INTERVALS);
 
-        let delay_ms = match self.ownership.status() {
-            OwnershipStatus::Silenced => usual_ms,
-            OwnershipStatus::Waiting if self.is_leader => WAITING_LIST_MS,
+        let delay_ms = match self.descent.standing {
+            Standing::Dropped => usual_ms,
+            Standing::Shared if self.is_leader => self.poll_ms(),
+            _ if self.is_leader && self.descent.has_difference => interval_ms.min(RETRY_LIST_MS),
             _ if self.chain_reaches_buffer() => usual_ms,
             _ if self.is_leader => interval_ms,
             _ => interval_ms.saturating_mul(SEARCH_INTERVALS),
@@ -779,8 +931,7 @@ impl Uploader {
         self.listing_expires_ms = started.monotonic_ms.saturating_add(lifetime_ms);
     }
 
-    /// Drops the deltas that the store has, and those before both its oldest snapshot and the end
-    /// of the previous timeline.
+    /// Drops the deltas that the store has, and those before its oldest snapshot.
     fn release_covered(&mut self) {
         self.buffer.release(self.stored.covered_from(self.buffer.start()));
         self.stored.trim(self.buffer.start());

@@ -1,6 +1,7 @@
 //! Decides which objects no restore within the retention period needs.
 
-use crate::{Inventory, Kind, Now, Object, Record, Role, Timeline};
+use crate::{Graph, Inventory, Kind, Link, LinkKind, Now, Object, Record, Role, Timeline};
+use std::collections::BTreeSet;
 
 /// Measures for how long uploaders have been running at a URL, without a wall clock.
 ///
@@ -15,7 +16,7 @@ pub(super) struct Uptime {
 impl Uptime {
     /// Returns the measurement that continues both `earlier` and the one in `inventory`.
     pub fn update(earlier: Option<Uptime>, now: Now, inventory: &Inventory) -> Uptime {
-        let objects = inventory.catalogs.values().flat_map(|catalog| &catalog.objects);
+        let objects = inventory.objects();
         let own_ms = earlier.map_or(0, |uptime| uptime.ms_at(now));
 
         let listed_ms = objects.map(|object| object.uptime_ms).fold(own_ms, u64::max);
@@ -39,24 +40,28 @@ pub struct Retention {
     pub cutoff_uptime_ms: u64,
 }
 
-/// What one round deletes.
+/// What one round changes, in this order.
 #[derive(Debug, Default)]
 pub struct Expired {
     /// Snapshots come first, so that an interrupted deletion leaves none without its change files.
     pub objects: Vec<Object>,
-    /// The records of the timelines that `objects` empties.
+    /// New links, which bypass the timelines that have no objects left.
+    pub bypasses: Vec<Record>,
+    /// The records of those timelines, which are deleted.
     pub records: Vec<Record>,
 }
 
 impl Retention {
     /// Returns the snapshots that can be the oldest one to be kept, oldest first. There are none
-    /// unless `timeline` is the current one.
-    pub fn boundaries(&self, inventory: &Inventory, timeline: Timeline) -> Vec<Object> {
-        let catalogs = prunable_timelines(inventory, timeline)
-            .filter_map(|part| inventory.catalogs.get(&part));
-        let mut snapshots: Vec<Object> = catalogs.flat_map(|c| c.snapshots()).collect();
+    /// unless `timeline` is the only tip.
+    pub fn boundaries(&self, graph: &Graph<'_>, timeline: Timeline) -> Vec<Object> {
+        if graph.roles.get(&timeline) != Some(&Role::Current) {
+            return Vec::new();
+        }
 
-        snapshots.retain(|snapshot| self.is_older(snapshot));
+        let past = graph.links.past(timeline).catalog(graph.inventory);
+        let mut snapshots: Vec<Object> = past.snapshots().filter(|s| self.is_older(s)).collect();
+        snapshots.sort_by_key(|snapshot| snapshot.uptime_ms);
         snapshots
     }
 
@@ -72,66 +77,100 @@ impl Retention {
     /// Returns what is unneeded if `kept`, which is one of the boundaries, stays.
     ///
     /// # Panics
-    /// Panics if `kept` is not a snapshot in `inventory`.
-    pub fn expired(&self, inventory: &Inventory, timeline: Timeline, kept: &Object) -> Expired {
+    /// Panics if `kept` is not a snapshot.
+    pub fn expired(&self, graph: &Graph<'_>, kept: &Object) -> Expired {
         assert!(kept.is_snapshot(), "only a snapshot can be the oldest object to be kept");
+        let past = graph.links.trace(kept.timeline, kept.end.position, true);
+        let log = graph.links.log(kept.timeline);
+        let protected = protected(graph);
 
-        let mut expired = Expired::default();
+        let mut objects = Vec::from_iter(past.catalog(graph.inventory).objects);
+        objects.retain(|object| {
+            let is_before = object.end.position < kept.end.position || object.start().is_some();
+            let is_earlier_log = !log.has(object.timeline, 0);
+            (is_before || is_earlier_log) && !protected.contains(object)
+        });
+        if failpoint::mutant!("backupRetentionTooEager") {
+            let files = graph.inventory.objects().filter(|o| matches!(o.kind, Kind::Changes(_)));
+            objects.extend(files.filter(|file| file.time.latest_ms <= self.cutoff_ms));
+        }
+        objects.extend(graph.inventory.outvoted.iter().filter(|object| self.is_older(object)));
 
-        // Delete the oldest first, because a timeline is superseded through the later ones.
-        for earlier in
-            prunable_timelines(inventory, timeline).take_while(|part| *part < kept.timeline)
+        assert!(!objects.contains(kept), "the kept snapshot must not be deleted");
+        objects.sort_by_key(|object| !object.is_snapshot());
+
+        let mut remaining = graph.inventory.clone();
+        objects.iter().for_each(|object| remaining.remove(object));
+        let mut emptied: Vec<Timeline> = past.0.into_keys().collect();
+        emptied.retain(|timeline| !remaining.catalogs.contains_key(timeline));
+
+        let (bypasses, records) = unlink(graph, kept, emptied);
+        Expired { objects, bypasses, records }
+    }
+}
+
+/// Returns the objects that only an operator may delete: those of the last state of each history
+/// that was dropped, or that a restore has replaced. Its cluster may have been production.
+fn protected(graph: &Graph<'_>) -> BTreeSet<Object> {
+    let mut objects = BTreeSet::new();
+    if failpoint::mutant!("backupRetentionDeletesOtherTips") {
+        return objects;
+    }
+
+    for (timeline, role) in &graph.roles {
+        let is_recovered = |link: Link| link.from == *timeline && link.kind == LinkKind::Recovers;
+        if *role == Role::Current
+            || *role == Role::Superseded && graph.links.iter().any(is_recovered)
         {
-            let objects = inventory.catalogs.get(&earlier).into_iter().flat_map(|c| &c.objects);
-            let objects: Vec<Object> = objects.copied().collect();
-            if objects.last().is_some_and(|tip| tip.uptime_ms > self.cutoff_uptime_ms) {
-                break;
-            }
-
-            expired.objects.extend(objects);
-            expired.records.extend(records_of(inventory, earlier));
+            continue;
         }
 
-        for object in &inventory.catalogs[&kept.timeline].objects {
-            let is_unneeded = match object.kind {
-                Kind::Snapshot => object < kept,
-                Kind::Changes(_) if failpoint::mutant!("backupRetentionTooEager") => {
-                    object.time.latest_ms <= self.cutoff_ms
-                }
-                Kind::Changes(_) => object.end.position <= kept.end.position,
-                Kind::Mark => object.end.position < kept.end.position,
+        let catalog = graph.catalog(*timeline);
+        objects.extend(catalog.newest_plan().into_iter().flat_map(|plan| plan.objects()));
+        objects.extend(graph.inventory.catalogs[timeline].tip());
+        objects.extend(catalog.tip());
+    }
+    objects
+}
+
+/// Takes the `emptied` timelines, which precede `kept`, out of the graph where that changes no
+/// other timeline's role. Returns the records to add, and those to delete.
+fn unlink(graph: &Graph<'_>, kept: &Object, emptied: Vec<Timeline>) -> (Vec<Record>, Vec<Record>) {
+    let own = graph.links.past(kept.timeline);
+    let mut links: BTreeSet<Link> = graph.links.iter().collect();
+    let mut unlinked = Vec::new();
+
+    for timeline in emptied {
+        let incoming: Vec<Link> = links.iter().filter(|l| l.to == timeline).copied().collect();
+        let outgoing: Vec<Link> = links.iter().filter(|l| l.from == timeline).copied().collect();
+
+        // A bypass can only stand for links that the writer could have made itself.
+        let is_own = outgoing.iter().all(|link| own.has(link.to, 0));
+        let is_plain =
+            !timeline.is_legacy && outgoing.iter().all(|l| l.kind == LinkKind::Continues);
+        if !is_own || !(incoming.is_empty() || is_plain) {
+            continue;
+        }
+
+        links.retain(|link| link.to != timeline && link.from != timeline);
+        for (first, second) in incoming.iter().flat_map(|i| outgoing.iter().map(move |o| (i, o))) {
+            let position = match first.kind {
+                LinkKind::Continues => first.position.min(second.position),
+                _ => first.position,
             };
-            if is_unneeded {
-                expired.objects.push(*object);
-            }
+            links.insert(Link { to: second.to, position, ..*first });
         }
-
-        assert!(!expired.objects.contains(kept), "the kept snapshot must not be deleted");
-
-        expired.objects.sort_by_key(|object| !object.is_snapshot());
-        expired
-    }
-}
-
-/// Returns the superseded timelines and then `timeline`, or nothing if that is not the current one.
-/// Rivals and retired timelines are never deleted, because no other timeline has their data.
-fn prunable_timelines(inventory: &Inventory, timeline: Timeline) -> impl Iterator<Item = Timeline> {
-    let mut roles = inventory.roles();
-    if roles.get(&timeline) != Some(&Role::Current) {
-        roles.clear();
+        unlinked.push(timeline);
     }
 
-    roles.retain(|_, role| matches!(role, Role::Superseded | Role::Current));
-    roles.into_keys()
-}
-
-/// Returns the records that have no purpose once the objects of `timeline` are gone.
-fn records_of(inventory: &Inventory, timeline: Timeline) -> Vec<Record> {
-    let is_about_it = |record: &&Record| match record {
-        Record::Claim(claim) => claim.timeline == timeline,
-        Record::Succession(succession) => succession.predecessor == timeline,
-        Record::Restore { source, .. } => *source == timeline,
+    let is_obsolete = |record: &&Record| match record {
+        Record::Link(link) => !links.contains(link),
+        Record::Live { timeline, .. } => unlinked.contains(timeline),
+        Record::Legacy(record) => unlinked.iter().any(|timeline| record.is_about(*timeline)),
         _ => false,
     };
-    inventory.records.iter().filter(is_about_it).copied().collect()
+    let obsolete = graph.inventory.records.iter().filter(is_obsolete).copied().collect();
+
+    let existing: BTreeSet<Link> = graph.links.iter().collect();
+    (links.difference(&existing).copied().map(Record::Link).collect(), obsolete)
 }

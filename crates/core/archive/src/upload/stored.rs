@@ -1,41 +1,26 @@
-//! What an uploader knows about the objects in its timeline.
+//! What an uploader knows about the stored objects of its own raft log.
 
 use super::Listing;
-use crate::{Catalog, Kind, Link, Object, Plan, Timeline};
+use crate::{Catalog, Kind, Object, Plan, Secret, State, Timeline};
 use std::collections::BTreeSet;
 
-/// The usable snapshots, the marks and the recent change files of one timeline.
+/// The usable snapshots, the marks and the recent change files of one raft log.
 #[derive(Debug, Default)]
 pub(super) struct Stored {
-    timeline: Option<Timeline>,
-    /// The ID of the uploader's keys.
-    key_id: u32,
+    /// The IDs of the uploader's keys and of its secret.
+    keys: (u32, u32),
     catalog: Catalog,
     /// The newest object that a restore with the uploader's keys reaches.
     restorable: Option<Object>,
     /// The position of the newest listed object, which may be unusable.
     listed_end: u64,
-    /// Where the previous timeline of the same history ends, if there is one.
-    predecessor_end: Option<Link>,
     /// Objects uploaded since the running listing began, which it may have missed.
     unlisted: Vec<Object>,
     /// Listed objects that are known to be damaged.
     damaged: BTreeSet<Object>,
 }
 
-/// Returns where the previous timeline with the history of `timeline` ends, if there is one.
-fn predecessor_end(timeline: Timeline, listing: &Listing) -> Option<Link> {
-    let successions = listing.inventory.successions();
-    let continued = successions.filter(|s| s.successor == timeline && s.is_same_history);
-    let ends = continued.filter_map(|s| listing.inventory.point_at(s.predecessor, s.position));
-    ends.map(Link::to).max()
-}
-
 impl Stored {
-    pub fn new(key_id: u32) -> Stored {
-        Stored { key_id, ..Stored::default() }
-    }
-
     pub fn len(&self) -> usize {
         self.catalog.objects.len()
     }
@@ -56,20 +41,22 @@ impl Stored {
         self.catalog.newest_plan()
     }
 
-    /// Returns the position of the oldest state that change files can continue.
-    fn base(&self) -> Option<u64> {
-        let oldest_snapshot = self.catalog.snapshots().next().map(|s| s.end.position);
-        self.predecessor_end.map(|end| end.position).into_iter().chain(oldest_snapshot).min()
+    /// Returns whether an object with the uploader's keys leads to exactly `state`.
+    pub fn leads_to(&self, state: State) -> bool {
+        let mut objects = self.catalog.objects.iter().rev();
+        objects.any(|object| {
+            let has_contents = object.kind != Kind::Mark && self.has_own_keys(object);
+            has_contents
+                && object.end.position == state.position
+                && object.end.has_data(state.check())
+        })
     }
 
-    /// Returns whether there is a state that change files can continue.
-    pub fn has_base(&self) -> bool {
-        self.base().is_some()
-    }
-
-    /// Returns the position up to which the changes after `position` need no upload.
+    /// Returns the position up to which the changes after `position` need no upload, because the
+    /// store has them or they precede all snapshots.
     pub fn covered_from(&self, position: u64) -> u64 {
-        self.catalog.covered_from(position.max(self.base().unwrap_or(0)))
+        let oldest_snapshot = self.catalog.snapshots().next().map_or(0, |s| s.end.position);
+        self.catalog.covered_from(position.max(oldest_snapshot))
     }
 
     /// Returns the first position after `position` at which a change file starts.
@@ -77,27 +64,20 @@ impl Stored {
         self.catalog.next_start(position)
     }
 
-    /// Returns the fingerprint that the store has for `position`, or 0.
-    pub fn fingerprint_at(&self, position: u64) -> u64 {
-        let ends = self.catalog.objects.iter().map(|object| Link::to(object.end));
-        let known = ends.chain(self.predecessor_end);
-        known.filter(|end| end.position == position).map(|end| end.fingerprint).max().unwrap_or(0)
-    }
-
-    /// Forgets the marks that a new one at `position` makes redundant, and returns them. One from
-    /// before the newest snapshot stays, because a gap may follow it.
-    pub fn take_marks(&mut self, position: u64) -> Vec<Object> {
+    /// Forgets the marks of `timeline` that a new one at `position` makes redundant, and returns
+    /// them. One from before the newest snapshot stays, because a gap may follow it.
+    pub fn take_marks(&mut self, timeline: Timeline, position: u64) -> Vec<Object> {
         let newest = self.catalog.snapshots().next_back().map_or(0, |s| s.end.position);
 
-        let is_outdated =
-            |o: &Object| o.kind == Kind::Mark && (newest..=position).contains(&o.end.position);
+        let is_outdated = |object: &Object| {
+            let is_own_mark = object.kind == Kind::Mark && object.timeline == timeline;
+            is_own_mark && (newest..=position).contains(&object.end.position)
+        };
         self.catalog.objects.extract_if(.., is_outdated).collect()
     }
 
     /// Adds an object that this process has uploaded.
     pub fn insert(&mut self, object: Object) {
-        assert_eq!(Some(object.timeline), self.timeline, "the object is of another timeline");
-
         self.damaged.remove(&object);
         self.unlisted.push(object);
         self.catalog.objects.insert(object);
@@ -126,63 +106,53 @@ impl Stored {
         self.unlisted.clear();
     }
 
-    /// Replaces what is known with the objects of `timeline` in `listing`. Returns those whose size
-    /// has changed.
-    ///
-    /// A leader ignores objects with other keys, so that it uploads a snapshot after a key change.
-    pub fn replace(
-        &mut self,
-        timeline: Option<Timeline>,
-        listing: &Listing,
-        is_leader: bool,
-    ) -> Vec<Object> {
-        if timeline != self.timeline {
-            *self = Stored { timeline, ..Stored::new(self.key_id) };
+    /// Adds to `listing` the known objects that it cannot contain: the change files that it has
+    /// skipped, and the objects that were uploaded while it ran. Returns the listed objects whose
+    /// size has changed.
+    pub fn complete(&mut self, listing: &mut Listing) -> Vec<Object> {
+        let Listing { inventory, floors, .. } = listing;
+        let resized = inventory.objects().filter(|object| self.has_other_size(object)).collect();
+
+        let timelines = inventory.timelines();
+        let is_skipped = |object: &&Object| match floors.get(&object.timeline) {
+            Some(floor) => object.end.position < *floor,
+            None => timelines.contains(&object.timeline),
+        };
+        let files = self.catalog.objects.iter().filter(|object| object.start().is_some());
+        for object in files.filter(is_skipped).copied().chain(self.unlisted.drain(..)) {
+            inventory.insert(object);
         }
-        let Some(timeline) = timeline else { return Vec::new() };
-
-        self.predecessor_end = predecessor_end(timeline, listing);
-
-        // Note what the store has, before anything is added or left out.
-        let mut catalog = listing.inventory.catalogs.get(&timeline).cloned().unwrap_or_default();
-        self.listed_end = catalog.tip().map_or(0, |tip| tip.end.position);
-        let resized = catalog.objects.iter().filter(|object| self.has_other_size(object));
-        let resized = resized.copied().collect();
-
-        let first_listed = listing.request.first_position(timeline, &catalog);
-        self.add_unlisted(&mut catalog, first_listed);
-        self.remove_unusable(&mut catalog, is_leader);
-
-        self.catalog = catalog;
-        self.update_restorable();
         resized
     }
 
-    /// Adds the known objects that a listing cannot contain to its `catalog`: the change files
-    /// before position `first_listed`, and the objects that were uploaded while it ran.
-    fn add_unlisted(&mut self, catalog: &mut Catalog, first_listed: u64) {
-        let is_skipped = |o: &&Object| o.start().is_some() && o.end.position < first_listed;
-        catalog.objects.extend(self.catalog.objects.iter().filter(is_skipped));
-        catalog.objects.extend(self.unlisted.drain(..));
-    }
+    /// Replaces what is known with the listed `catalog`.
+    ///
+    /// A leader ignores objects with other keys or another secret, so that it uploads a snapshot.
+    pub fn replace(&mut self, mut catalog: Catalog, key_id: u32, secret: Secret, is_leader: bool) {
+        self.keys = (key_id, secret.id());
+        self.listed_end = catalog.tip().map_or(0, |tip| tip.end.position);
 
-    /// Removes the objects that a restore cannot use from `catalog`.
-    fn remove_unusable(&mut self, catalog: &mut Catalog, is_leader: bool) {
         // A restore refuses to pass a fork, so only a later snapshot makes the backup usable again.
         catalog.truncate_at_fork();
 
         self.damaged.retain(|object| catalog.objects.contains(object));
         catalog.objects.retain(|object| {
-            let has_usable_key = self.has_own_key(object) || !is_leader;
-            has_usable_key && !self.damaged.contains(object)
+            let has_usable_keys = self.has_own_keys(object) || !is_leader;
+            has_usable_keys && !self.damaged.contains(object)
         });
+
+        self.catalog = catalog;
+        self.update_restorable();
     }
 
-    fn has_own_key(&self, object: &Object) -> bool {
+    fn has_own_keys(&self, object: &Object) -> bool {
+        let (key_id, secret) = self.keys;
+        let mut has_own_key = object.key_id == key_id || object.kind == Kind::Mark;
         if failpoint::mutant!("backupKeyChangeIgnored") {
-            return true;
+            has_own_key = true;
         }
-        object.key_id == self.key_id || object.kind == Kind::Mark
+
+        has_own_key && object.end.secret() == secret
     }
 
     /// Returns whether an object with the name of `listed` is known with another size, or if it
@@ -197,7 +167,7 @@ impl Stored {
     }
 
     fn update_restorable(&mut self) {
-        let plan = self.plan().filter(|plan| self.has_own_key(&plan.snapshot));
+        let plan = self.plan().filter(|plan| self.has_own_keys(&plan.snapshot));
         self.restorable = plan.as_ref().map(Plan::last);
     }
 }

@@ -1,16 +1,19 @@
 //! The work that an [`Uploader`](super::Uploader) hands out, and how it is carried out.
 
 use super::buffer::TimedDelta;
+use super::check::{Checker, Progress};
+use super::listing::{ListRequest, Listing};
 use super::retention::Retention;
 use crate::clock::StoreClock;
-use crate::format::{self, Failure, Invalid, ObjectReader, WriteKeys};
-use crate::{Catalog, Contents, Error, Inventory, Kind, Link, Now, Object, ObjectStore, Period};
-use crate::{Record, TimeRange, Timeline, names};
-use api::{ClusterId, LogIndex, LogPosition};
-use member::Provenance;
-use std::collections::BTreeSet;
-use std::io::{Read, Write};
+use crate::format::{self, Invalid, WriteKeys};
+use crate::restore::Restoration;
+use crate::{Contents, Error, Graph, Inventory, Kind, Now, Object, ObjectStore, Parent, Period};
+use crate::{Record, Secret, State, TimeRange, Timeline, names};
+use member::TermSpan;
+use member::status::MemberStatus;
+use std::io::{self, Read, Write};
 use std::sync::Arc;
+use store::Applied;
 use store::capture::Point;
 
 /// The cluster that is backed up.
@@ -21,11 +24,27 @@ pub trait Source {
     /// Performs a linearizable read.
     ///
     /// # Errors
-    /// The cluster has no quorum. It then neither claims a timeline nor objects to a claim.
+    /// The cluster has no quorum.
     fn confirm(&self) -> Result<Confirmation, Error>;
 
-    /// Returns the member's provenance.
-    fn provenance(&self) -> Provenance;
+    /// Returns what the member knows, at a position that is not before any confirmed one.
+    ///
+    /// # Errors
+    /// The member failed.
+    fn facts(&self) -> Result<Facts, Error>;
+
+    /// Returns the secret with the ID `wanted`, if this member or a peer has it. Otherwise returns
+    /// this member's, which is random at first. The member keeps the result.
+    ///
+    /// # Errors
+    /// The secret cannot be created.
+    fn secret(&self, wanted: Option<u32>) -> Result<Secret, Error>;
+
+    /// Commits an entry that changes nothing, and returns a state that has it.
+    ///
+    /// # Errors
+    /// The cluster has no quorum.
+    fn add_entry(&self) -> Result<Point, Error>;
 
     /// Takes a database snapshot.
     ///
@@ -45,6 +64,42 @@ pub struct Confirmation {
     pub at: Now,
 }
 
+/// What a member knows about its log and its data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Facts {
+    /// The position of the last applied entry.
+    pub applied: u64,
+    /// The recent terms of the log up to that entry.
+    pub terms: Vec<TermSpan>,
+    /// The last terms of the log from which the cluster was recovered.
+    pub former_terms: Vec<TermSpan>,
+    /// The backup from which the cluster was restored.
+    pub restoration: Option<Restoration>,
+    /// Whether the member's data differs from a peer's, and no quorum has decided between them.
+    pub is_disputed: bool,
+    /// See [`MemberStatus::confirmed`].
+    pub confirmed: u64,
+}
+
+impl Facts {
+    /// Returns the facts of the member that has this `status` and state.
+    ///
+    /// # Errors
+    /// The database cannot be read.
+    pub fn of(status: &MemberStatus, applied: &Applied) -> Result<Facts, Error> {
+        let note = |key| applied.origin_note(key).map_err(|e| Error::Cluster(e.to_string()));
+
+        Ok(Facts {
+            applied: status.applied.index.0,
+            terms: status.provenance.history.terms(status.applied),
+            former_terms: TermSpan::decode(&note(store::FORMER_TERMS)?),
+            restoration: Restoration::decode(&note(store::RESTORED_FROM)?),
+            is_disputed: !status.provenance.evidence.disputed.is_empty(),
+            confirmed: status.confirmed.0,
+        })
+    }
+}
+
 /// A database, without the checksum of a snapshot file.
 pub struct Database {
     pub point: Point,
@@ -55,65 +110,30 @@ pub struct Database {
     pub contents: Box<dyn Read>,
 }
 
-/// The part of the store that an uploader needs to see.
-#[derive(Clone, Debug)]
-pub struct ListRequest {
-    pub(super) cluster_id: ClusterId,
-    pub(super) current: Option<Timeline>,
-    pub(super) buffer_start: u64,
-    /// Position below which the change files of `current` are known.
-    pub(super) known_until: Option<u64>,
-    /// If the store's clock must be read, a number that names the probe object.
-    pub(super) probe: Option<u32>,
-}
-
-impl ListRequest {
-    /// Returns the lowest end position of the change files to list, given a catalog with the marks
-    /// and the snapshots of `timeline`.
-    pub(super) fn first_position(&self, timeline: Timeline, catalog: &Catalog) -> u64 {
-        // Of other timelines, only the end matters.
-        if timeline.cluster_id != self.cluster_id || Some(timeline) < self.current {
-            return catalog.tip().map_or(0, |tip| tip.end.position);
-        }
-
-        let newest_snapshot = catalog.snapshots().next_back();
-        let first = match self.known_until {
-            Some(position) if Some(timeline) == self.current => position,
-            _ => newest_snapshot.map_or(0, |snapshot| snapshot.end.position),
-        };
-        first.min(self.buffer_start)
-    }
-}
-
-/// The response to a [`ListRequest`].
-#[derive(Debug)]
-pub struct Listing {
-    pub(super) request: ListRequest,
-    pub(super) started: Now,
-    pub(super) inventory: Inventory,
-    /// The result of a read after the listing. Objects beyond it cannot be from this cluster.
-    pub(super) confirmation: Confirmation,
-    pub(super) provenance: Provenance,
-    pub(super) clock: Option<StoreClock>,
-}
-
 /// Where an object goes, and the clock against which its times are checked.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct Destination {
     pub(super) timeline: Timeline,
+    pub(super) secret: Secret,
     pub(super) clock: StoreClock,
     /// See [`Object::uptime_ms`].
     pub(super) uptime_ms: u64,
 }
 
+api::debug_without_secrets!(Destination { timeline, clock, uptime_ms });
+
 /// Work for a [`Worker`]. Tasks of different kinds may run concurrently.
 #[derive(Debug)]
 pub enum Task {
     List(ListRequest),
-    /// List only the records.
+    /// List only the records and the marks.
     Poll,
     /// Add these records.
     Put(Vec<Record>),
+    /// Add an entry to the log. If `live` is a timeline, record there that its cluster is running.
+    Entry {
+        live: Option<Timeline>,
+    },
     /// Upload a change file with `deltas`, which follow `base`. There is at least one.
     Changes {
         to: Destination,
@@ -128,12 +148,13 @@ pub enum Task {
     /// Upload a mark, and delete the `outdated` ones.
     Mark {
         to: Destination,
-        end: Point,
-        period: Period,
+        end: State,
+        /// The last result of a linearizable read, or `None` to make one.
+        confirmation: Option<Confirmation>,
         outdated: Vec<Object>,
     },
-    /// Read these objects, and verify their checksums.
-    Check(Vec<Object>),
+    /// Look for damage in these objects.
+    Check(Vec<Object>, Progress),
     /// Delete what has expired.
     Prune {
         timeline: Timeline,
@@ -159,11 +180,11 @@ impl Task {
         match self {
             Task::List(_) => TaskKind::List,
             Task::Poll => TaskKind::Poll,
-            Task::Put(_) => TaskKind::Put,
+            Task::Put(_) | Task::Entry { .. } => TaskKind::Put,
             Task::Changes { .. } => TaskKind::Changes,
             Task::Snapshot { .. } => TaskKind::Snapshot,
             Task::Mark { .. } => TaskKind::Mark,
-            Task::Check(_) => TaskKind::Check,
+            Task::Check(..) => TaskKind::Check,
             Task::Prune { .. } => TaskKind::Prune,
         }
     }
@@ -173,11 +194,13 @@ impl Task {
 #[derive(Debug)]
 pub enum Outcome {
     Listed(Box<Listing>),
-    Polled(BTreeSet<Record>),
+    Polled(Inventory),
     Put,
     Uploaded(Object),
+    /// No snapshot was uploaded, because the term has ended.
+    Outdated,
     /// These objects are damaged.
-    Checked(Vec<(Object, Invalid)>),
+    Checked(Vec<(Object, Invalid)>, Progress),
     /// This many objects were deleted.
     Pruned(usize),
 }
@@ -196,38 +219,61 @@ impl Worker<'_> {
     /// The store or the cluster failed. The uploader repeats the work.
     pub fn run(&self, task: Task) -> Result<Outcome, Error> {
         match task {
-            Task::List(request) => Ok(Outcome::Listed(Box::new(self.list(request)?))),
-            Task::Poll => Record::list(self.store).map(Outcome::Polled),
-            Task::Put(records) => {
-                records.iter().try_for_each(|record| record.put(self.store))?;
+            Task::List(request) => Ok(Outcome::Listed(Box::new(self.list(&request)?))),
+            Task::Poll => Inventory::load_control(self.store).map(Outcome::Polled),
+            Task::Put(records) => self.put(&records).map(|()| Outcome::Put),
+            Task::Entry { live } => {
+                let position = self.source.add_entry()?.position;
+                self.put(live.map(|timeline| Record::Live { timeline, position }).as_slice())?;
                 Ok(Outcome::Put)
             }
             Task::Changes { to, base, deltas } => {
                 self.upload_changes(to, base, &deltas).map(Outcome::Uploaded)
             }
-            Task::Snapshot { to, requests } => {
-                self.upload_snapshot(to, &requests).map(Outcome::Uploaded)
+            Task::Snapshot { to, requests } => self.upload_snapshot(to, &requests),
+            Task::Mark { to, end, confirmation, outdated } => {
+                self.upload_mark(to, end, confirmation, &outdated).map(Outcome::Uploaded)
             }
-            Task::Mark { to, end, period, outdated } => {
-                self.upload_mark(to, end, period, &outdated).map(Outcome::Uploaded)
+            Task::Check(objects, mut progress) => {
+                let damaged = self.with_checker(|checker| checker.run(objects, &mut progress))?;
+                Ok(Outcome::Checked(damaged, progress))
             }
-            Task::Check(objects) => self.check(objects).map(Outcome::Checked),
             Task::Prune { timeline, retention } => {
                 self.prune(timeline, retention).map(Outcome::Pruned)
             }
         }
     }
 
-    fn list(&self, request: ListRequest) -> Result<Listing, Error> {
+    fn put(&self, records: &[Record]) -> Result<(), Error> {
+        records.iter().try_for_each(|record| record.put(self.store))
+    }
+
+    fn list(&self, request: &ListRequest) -> Result<Listing, Error> {
         let started = self.source.now();
-        let first_position = |timeline, catalog: &_| request.first_position(timeline, catalog);
-        let inventory = Inventory::load_recent(self.store, &first_position)?;
+        let (inventory, floors) = request.run(self.store)?;
 
         let confirmation = self.source.confirm()?;
-        let provenance = self.source.provenance();
+        let facts = self.source.facts()?;
+        let secret = self.secret(&inventory, &facts)?;
 
         let clock = request.probe.map(|nonce| self.read_clock(nonce)).transpose()?;
-        Ok(Listing { request, started, inventory, confirmation, provenance, clock })
+        Ok(Listing { started, inventory, floors, confirmation, facts, secret, clock })
+    }
+
+    /// Returns the secret of the newest object of the member's log, if it can be had.
+    fn secret(&self, inventory: &Inventory, facts: &Facts) -> Result<Secret, Error> {
+        if self.keys.encryptor.is_none() {
+            return Ok(Secret::PUBLIC);
+        }
+
+        let is_own = |object: &Object| {
+            let Timeline { is_legacy, number, hash, .. } = object.timeline;
+            let is_in_log =
+                facts.terms.iter().any(|span| (span.term.0, span.hash) == (number, hash));
+            object.is_encrypted && !is_legacy && is_in_log
+        };
+        let newest = inventory.objects().filter(is_own).max_by_key(|object| object.uptime_ms);
+        self.source.secret(newest.map(|object| object.end.secret()))
     }
 
     /// Reads the store's clock from the modification time of a new object.
@@ -265,33 +311,56 @@ impl Worker<'_> {
 
         let time = timed().map(|(_, time)| time).fold(last_time, TimeRange::union);
 
-        let object = self.describe(to, Kind::Changes(Link::to(base)), last.point, time);
-        self.upload(object, &mut |out| {
+        let kind = Kind::Changes(Parent::of(to.secret.name(base)));
+        let object = self.describe(to, kind, to.secret.name(last.point), time);
+        self.upload(object, last.point.digest, &mut |out| {
             format::write_changes(base, timed(), out, &|bytes| self.source.throttle(bytes))
         })
     }
 
-    fn upload_snapshot(&self, to: Destination, requests: &[Record]) -> Result<Object, Error> {
+    fn upload_snapshot(&self, to: Destination, requests: &[Record]) -> Result<Outcome, Error> {
+        self.check_undisputed()?;
         let Database { point, period, size, mut contents } = self.source.database()?;
+        if point.term.0 > to.timeline.number {
+            return Ok(Outcome::Outdated);
+        }
 
-        let object = self.describe(to, Kind::Snapshot, point, to.clock.range(period));
-        let object = self.upload(Object { size, ..object }, &mut |out| {
-            format::write_snapshot(&mut contents, out, &|bytes| self.source.throttle(bytes))
+        let object =
+            self.describe(to, Kind::Snapshot, to.secret.name(point), to.clock.range(period));
+        let object = self.upload(Object { size, ..object }, point.digest, &mut |out| {
+            format::write_snapshot(&mut contents, out, &|bytes| self.source.throttle(bytes))?;
+            self.check_undisputed().map_err(io::Error::other)
         })?;
 
         self.delete_if_allowed(requests.iter().map(names::record).collect());
-        Ok(object)
+        Ok(Outcome::Uploaded(object))
+    }
+
+    /// Fails if the member's data may be wrong, which a snapshot would pass on to a restore.
+    fn check_undisputed(&self) -> Result<(), Error> {
+        if self.source.facts()?.is_disputed {
+            return Err(Error::Cluster(
+                "no snapshot is uploaded while the members' data differs; settle the dispute that \
+                 etcdctl check doctor reports"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
     }
 
     fn upload_mark(
         &self,
         to: Destination,
-        end: Point,
-        period: Period,
+        end: State,
+        confirmation: Option<Confirmation>,
         outdated: &[Object],
     ) -> Result<Object, Error> {
-        let object = self.describe(to, Kind::Mark, end, to.clock.range(period));
-        let mark = Object { key_id: 0, is_encrypted: false, ..object };
+        let Confirmation { point, at } = confirmation.map_or_else(|| self.source.confirm(), Ok)?;
+        let start = (point.position <= end.position).then_some(at);
+        let time = to.clock.range(Period { start, end: self.source.now() });
+
+        let object = self.describe(to, Kind::Mark, end, time);
+        let mark = Object { is_encrypted: false, ..object };
         self.store.put(&names::object(&mark), 0, &mut |_| Ok(()))?;
 
         let outdated = outdated.iter().filter(|old| **old != mark);
@@ -299,75 +368,54 @@ impl Worker<'_> {
         Ok(mark)
     }
 
-    fn describe(&self, to: Destination, kind: Kind, end: Point, time: TimeRange) -> Object {
+    fn describe(&self, to: Destination, kind: Kind, end: State, time: TimeRange) -> Object {
         Object {
             end,
             timeline: to.timeline,
             time,
             kind,
             uptime_ms: to.uptime_ms,
-            term_hash: self.term_hash(end),
             key_id: self.keys.id(),
             is_encrypted: self.keys.encryptor.is_some(),
             size: 0,
         }
     }
 
-    /// Returns the [`Object::term_hash`] of an object that ends at `end`.
-    fn term_hash(&self, end: Point) -> u32 {
-        let provenance = self.source.provenance();
-        let position = LogPosition { term: end.term, index: LogIndex(end.position) };
-
-        match provenance.history.term_hash(end.term) {
-            0 => provenance.history.hash_before(position).unwrap_or(0),
-            hash => hash,
-        }
-    }
-
     /// Stores `object`, whose `size` is an estimate, and returns it with its actual size.
-    fn upload(&self, object: Object, payload: Contents<'_>) -> Result<Object, Error> {
-        let path = names::object(&object);
+    fn upload(&self, object: Object, digest: u64, payload: Contents<'_>) -> Result<Object, Error> {
+        let mut contents =
+            |out: &mut dyn Write| format::seal(out, &object, digest, self.keys, payload);
 
-        let mut contents = |out: &mut dyn Write| format::seal(out, &path, self.keys, payload);
-        let size = self.store.put(&path, object.size, &mut contents)?;
+        let size = self.store.put(&names::object(&object), object.size, &mut contents)?;
         Ok(Object { size, ..object })
     }
 
-    /// Returns those of `objects` that are damaged, with the reason.
-    fn check(&self, objects: Vec<Object>) -> Result<Vec<(Object, Invalid)>, Error> {
-        let throttle = |bytes| self.source.throttle(bytes);
-        let mut reader = ObjectReader::new(self.store, objects.clone(), &throttle);
-
-        let auth = &self.keys.auth;
-        let mut damaged = Vec::new();
-        for object in objects {
-            match reader.next(|stored| Ok(format::verify_checksum(stored, &object, auth)?)) {
-                Ok(()) => {}
-                Err(Failure::Object(reason)) => damaged.push((object, reason)),
-                Err(Failure::Other(error)) => return Err(error),
-            }
-        }
-        Ok(damaged)
+    fn with_checker<T>(&self, work: impl FnOnce(Checker<'_>) -> T) -> T {
+        let throttle = &|bytes| self.source.throttle(bytes);
+        work(Checker { store: self.store, auth: &self.keys.auth, throttle })
     }
 
     /// Deletes the objects before the newest expired snapshot that is intact. Returns their number.
     fn prune(&self, timeline: Timeline, retention: Retention) -> Result<usize, Error> {
         let inventory = Inventory::load(self.store)?;
+        let graph = Graph::new(&inventory);
 
-        for kept in retention.boundaries(&inventory, timeline).into_iter().rev() {
-            let expired = retention.expired(&inventory, timeline, &kept);
-            if expired.objects.is_empty() {
+        for kept in retention.boundaries(&graph, timeline).into_iter().rev() {
+            let expired = retention.expired(&graph, &kept);
+            if expired.objects.is_empty() && expired.records.is_empty() {
                 break;
             }
 
             // A snapshot with other keys may be forged, or unreadable by now.
-            if kept.key_id != self.keys.id() || !self.check(vec![kept])?.is_empty() {
+            let has_other_keys = kept.key_id != self.keys.id();
+            if has_other_keys || self.with_checker(|checker| checker.is_damaged(kept))? {
                 continue;
             }
 
             for batch in expired.objects.chunk_by(|a, b| a.is_snapshot() == b.is_snapshot()) {
                 self.store.delete(batch.iter().map(names::object).collect())?;
             }
+            self.put(&expired.bypasses)?;
             self.store.delete(expired.records.iter().map(names::record).collect())?;
             return Ok(expired.objects.len());
         }

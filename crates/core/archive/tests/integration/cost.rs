@@ -1,58 +1,32 @@
 //! Counts the requests that three members with the default flags send to the store.
 
+use super::point;
 use super::uploader::{At, FIRST_TERM};
-use api::{ClusterId, Revision};
+use api::ClusterId;
+use archive::SimStore;
 use archive::format::WriteKeys;
-use archive::upload::{Config, Confirmation, Database, Source, Uploader, Worker};
-use archive::{Error, Now, Period, SimStore};
-use member::Provenance;
+use archive::upload::{Config, Source as _, Uploader, Worker};
 use store::capture::{Delta, Point};
 
 const HOUR_MS: u64 = 3_600_000;
 /// The simulated period, which is one snapshot interval.
 const HOURS: u64 = 6;
 const DEFAULT_BUFFER_BYTES: usize = 256 << 20;
-
-/// The cluster at one time.
-struct Moment {
-    point: Point,
-    ms: u64,
-}
-
-impl Source for Moment {
-    fn now(&self) -> Now {
-        Now { monotonic_ms: self.ms, unix_ms: self.ms }
-    }
-
-    fn confirm(&self) -> Result<Confirmation, Error> {
-        Ok(Confirmation { point: self.point, at: self.now() })
-    }
-
-    fn provenance(&self) -> Provenance {
-        At(self.point).provenance()
-    }
-
-    fn database(&self) -> Result<Database, Error> {
-        Ok(Database { period: Period::at(self.now()), ..At(self.point).database()? })
-    }
-}
-
-fn point(position: u64) -> Point {
-    Point { position, revision: Revision(position as i64), term: FIRST_TERM, fingerprint: position }
-}
+const DATABASE_BYTES: u64 = 16 << 20;
 
 fn uploader(nonce: u32, buffer_bytes: usize, base: Point) -> Uploader {
     let config = Config {
         cluster_id: ClusterId(1),
         nonce,
         key_id: 0,
+        may_follow_encrypted: false,
         interval_ms: 10_000,
         snapshot_interval_ms: HOURS * HOUR_MS,
         check_interval_ms: HOUR_MS,
         retention_ms: 72 * HOUR_MS,
         buffer_bytes,
     };
-    Uploader::new(config, base, None)
+    Uploader::new(config, base)
 }
 
 /// Runs a cluster with one write a second, or none. Checks the loss window and the buffers.
@@ -65,7 +39,8 @@ fn run(duration_ms: u64, is_busy: bool, buffer_bytes: usize) -> SimStore {
     for ms in (1000..duration_ms).step_by(1000) {
         position += u64::from(is_busy);
         store.set_time(ms);
-        let source = Moment { point: point(position), ms };
+        let source =
+            At { point: point(position), ms, term_starts: vec![1], database_bytes: DATABASE_BYTES };
         let now = source.now();
         let worker = Worker { store: &store, source: &source, keys: &keys };
 
@@ -91,6 +66,8 @@ fn run(duration_ms: u64, is_busy: bool, buffer_bytes: usize) -> SimStore {
 /// Returns the price of 30 days of requests in S3 Standard, where deletions are free.
 fn dollars_per_month(is_busy: bool) -> f64 {
     let store = run(HOURS * HOUR_MS, is_busy, DEFAULT_BUFFER_BYTES);
+    assert!(store.read_bytes() < DATABASE_BYTES, "the checks have downloaded the snapshot");
+
     let dollars = store.lists_and_puts() as f64 * 5e-6 + store.reads() as f64 * 0.4e-6;
     dollars * (30 * 24 / HOURS) as f64
 }
@@ -99,13 +76,13 @@ fn dollars_per_month(is_busy: bool) -> f64 {
 fn busy_cluster_costs_under_three_dollars_a_month() {
     // Retention adds about ten cents once it has begun.
     let dollars = dollars_per_month(true);
-    assert!(dollars < 2.9, "{dollars}");
+    assert!(dollars < 2.4, "{dollars}");
 }
 
 #[test]
 fn idle_cluster_pays_only_for_watching_the_store() {
     let dollars = dollars_per_month(false);
-    assert!(dollars < 1.3, "{dollars}");
+    assert!(dollars < 1.1, "{dollars}");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! What the envelope of an object detects, and what it bounds.
 
 use super::{snapshot, timeline};
+use archive::Object;
 use archive::format::{self, AuthKeys, AuthKeysError, ChangeReader, ReadKeys, WriteKeys};
-use archive::{Object, names};
 use std::io;
 
 fn auth(secrets: &[char]) -> AuthKeys {
@@ -16,8 +16,7 @@ fn seal(payload: &[u8], secrets: &[char]) -> (Object, Vec<u8>) {
     let object = Object { key_id: keys.id(), ..snapshot(timeline(1), 5) };
 
     let mut stored = Vec::new();
-    format::seal(&mut stored, &names::object(&object), &keys, &mut |out| out.write_all(payload))
-        .unwrap();
+    format::seal(&mut stored, &object, 1, &keys, &mut |out| out.write_all(payload)).unwrap();
     (Object { size: stored.len() as u64, ..object }, stored)
 }
 
@@ -26,6 +25,7 @@ fn unseal(object: &Object, mut stored: &[u8], secrets: &[char]) -> io::Result<u6
     let object = Object { size: stored.len() as u64, ..*object };
     let keys = ReadKeys { decryptor: None, auth: auth(secrets) };
     format::unseal(&mut stored, &object, &keys, |payload| io::copy(payload, &mut io::sink()))
+        .map(|(size, _)| size)
 }
 
 #[test]

@@ -1,123 +1,106 @@
 //! Which state a restore chooses.
 
-use super::{snapshot, timeline};
-use api::{ClusterId, Lineage, Revision};
+use super::{CLUSTER_ID, link, point, snapshot, store, timeline};
+use api::Revision;
 use archive::format::{self, ReadKeys, WriteKeys};
 use archive::restore::{Backup, Observer, Request, Target};
-use archive::{Claim, Error, Kind, Link, Object, Record, SimStore, Succession, Timeline, names};
+use archive::{Error, Kind, LinkKind, Object, Parent, RestorePoint, Secret, SimStore, names};
 use std::sync::Arc;
-use store::capture::{Delta, Point};
+use store::capture::{Delta, Point, Write};
 
 struct Quiet;
 
 impl Observer for Quiet {}
 
 /// Returns the position that a restore to `target` chooses.
-fn choose(store: &Arc<SimStore>, target: Target, timeline: &str) -> Result<u64, Error> {
-    let request = Request { target, timeline: timeline.to_owned(), keys: ReadKeys::default() };
+pub(super) fn choose(store: &Arc<SimStore>, target: Target, timeline: &str) -> Result<u64, Error> {
+    let request = Request {
+        target,
+        timeline: timeline.to_owned(),
+        keys: ReadKeys::default(),
+        ignores_auth: false,
+    };
     let choice = Backup::open(store.clone(), &Quiet)?.choose(&request)?;
     Ok(choice.point.position)
 }
 
-fn claim(timeline: Timeline) -> Record {
-    let point = snapshot(timeline, 20).end;
-    Record::Claim(Claim {
-        timeline,
-        point,
-        term_hash: 0,
-        lineage: Lineage::UNKNOWN,
-        time_ms: 20,
-        poll_ms: 2000,
-    })
+fn restores(position: u64) -> LinkKind {
+    LinkKind::Restores(RestorePoint { cluster_id: CLUSTER_ID, position })
 }
 
 #[test]
-fn latest_is_refused_while_a_restored_cluster_is_pending() {
-    let store = Arc::new(SimStore::default());
+fn latest_is_refused_while_a_cluster_that_has_undone_changes_has_uploaded_nothing() {
     let old = timeline(1);
-    store.write(&names::object(&snapshot(old, 10)), Some(vec![0]));
 
-    // A reboot undoes nothing.
-    claim(timeline(2)).put(&*store).unwrap();
-    assert_eq!(choose(&store, Target::Latest, "").unwrap(), 10);
+    let intact = store(&[snapshot(old, 10)], &[link(1, 10, 2, restores(10))]);
+    assert_eq!(choose(&intact, Target::Latest, "").unwrap(), 10);
 
-    let restored = Timeline { cluster_id: ClusterId(old.cluster_id.0 + 1), ..timeline(3) };
-    claim(restored).put(&*store).unwrap();
-    let error = choose(&store, Target::Latest, "").unwrap_err();
+    let undone = store(&[snapshot(old, 10)], &[link(1, 10, 2, restores(5))]);
+    let error = choose(&undone, Target::Latest, "").unwrap_err();
     assert!(error.to_string().contains("has uploaded nothing yet"), "{error}");
-    assert_eq!(choose(&store, Target::Latest, &names::timeline(old)).unwrap(), 10);
-    assert_eq!(choose(&store, Target::Revision(Revision(10)), "").unwrap(), 10);
-
-    // An objection shows that it was a rehearsal.
-    Record::Objection { claimant: restored, objector: old }.put(&*store).unwrap();
-    assert_eq!(choose(&store, Target::Latest, "").unwrap(), 10);
+    assert_eq!(choose(&undone, Target::Latest, &names::timeline(old)).unwrap(), 10);
+    assert_eq!(choose(&undone, Target::Revision(Revision(10)), "").unwrap(), 10);
 }
 
-#[test]
-fn latest_is_restored_again_only_if_the_lost_cluster_has_undone_nothing() {
-    let store = Arc::new(SimStore::default());
-    let old = timeline(1);
-    store.write(&names::object(&snapshot(old, 5)), Some(vec![0]));
-    store.write(&names::object(&snapshot(old, 10)), Some(vec![0]));
+/// Returns a store with a snapshot at position 10, and a change file with these positions,
+/// revisions and switches of authentication.
+fn store_with_changes(changes: &[(u64, i64, Option<u8>)]) -> Arc<SimStore> {
+    let base = snapshot(timeline(1), 10);
+    let store = store(&[base], &[]);
 
-    let restore_and_claim = |number: u32, target| {
-        let backup = Backup::open(store.clone(), &Quiet).unwrap();
-        let request = Request { target, timeline: String::new(), keys: ReadKeys::default() };
-        let cluster_id = old.cluster_id.related(number.into());
+    let mut deltas = Vec::new();
+    for (position, revision, switch) in changes.iter().copied() {
+        let write = |value| Write::new("auth", "authEnabled".into(), Some(vec![value].into()));
+        let point = Point { revision: Revision(revision), ..point(position) };
+        deltas.push(Delta { point, writes: switch.and_then(write).into_iter().collect() });
+    }
 
-        backup.record_restore(&backup.choose(&request).unwrap(), cluster_id).unwrap();
-        claim(Timeline { cluster_id, ..timeline(number) }).put(&*store).unwrap();
-    };
+    let end = Secret::PUBLIC.name(deltas.last().unwrap().point);
+    let file = Object { end, kind: Kind::Changes(Parent::of(base.end)), ..base };
+    let mut contents = Vec::new();
+    let sealed = format::seal(&mut contents, &file, 1, &WriteKeys::default(), &mut |out| {
+        format::write_changes(point(10), deltas.iter().map(|d| (d, base.time)), out, &|_| ())
+    });
+    sealed.unwrap();
 
-    restore_and_claim(2, Target::Latest);
-    assert_eq!(choose(&store, Target::Latest, "").unwrap(), 10);
-
-    restore_and_claim(3, Target::Revision(Revision(5)));
-    let error = choose(&store, Target::Latest, "").unwrap_err();
-    assert!(error.to_string().contains("has uploaded nothing yet"), "{error}");
+    store.write(&names::object(&file), Some(contents));
+    store
 }
 
 #[test]
 fn revision_means_the_state_in_which_it_was_created() {
-    let store = Arc::new(SimStore::default());
-    let base = snapshot(timeline(1), 10);
-    store.write(&names::object(&base), Some(vec![0]));
-
     // The changes at 11 and 13 create no revision, like the deletion of a user.
-    let deltas = [(11, 10), (12, 11), (13, 11)].map(|(position, revision)| {
-        let point = Point { position, revision: Revision(revision), ..base.end };
-        Delta { point, writes: Vec::new() }
-    });
-    let file = Object { end: deltas[2].point, kind: Kind::Changes(Link::to(base.end)), ..base };
-    let path = names::object(&file);
-
-    let mut contents = Vec::new();
-    let sealed = format::seal(&mut contents, &path, &WriteKeys::default(), &mut |out| {
-        format::write_changes(base.end, deltas.iter().map(|d| (d, base.time)), out, &|_| ())
-    });
-    sealed.unwrap();
-    store.write(&path, Some(contents));
+    let store = store_with_changes(&[(11, 10, None), (12, 11, None), (13, 11, None)]);
 
     assert_eq!(choose(&store, Target::Revision(Revision(10)), "").unwrap(), 10);
     assert_eq!(choose(&store, Target::Revision(Revision(11)), "").unwrap(), 12);
 }
 
 #[test]
-fn last_revision_of_a_predecessor_is_ambiguous_unless_the_successor_began_there() {
-    // The successor begins at revision 20.
-    for (end, is_ambiguous) in [(20, false), (30, true)] {
-        let store = Arc::new(SimStore::default());
-        let predecessor = timeline(1);
-        let successor = timeline(2);
-        store.write(&names::object(&snapshot(predecessor, end)), Some(vec![0]));
-        store.write(&names::object(&snapshot(successor, end)), Some(vec![0]));
+fn revision_is_refused_if_authentication_was_enabled_before_the_next() {
+    let enabled = store_with_changes(&[(11, 11, None), (12, 11, Some(1)), (13, 12, None)]);
+    let revision = |store, revision| choose(store, Target::Revision(Revision(revision)), "");
 
-        let succession =
-            Succession { successor, predecessor, position: end, is_same_history: false };
-        claim(successor).put(&*store).unwrap();
-        Record::Succession(succession).put(&*store).unwrap();
+    let error = revision(&enabled, 11).unwrap_err().to_string();
+    assert!(
+        error.contains("restore to the time 1970-01-01T00:00:00.010Z to keep it on"),
+        "{error}"
+    );
+    assert_eq!((revision(&enabled, 10).unwrap(), revision(&enabled, 12).unwrap()), (10, 13));
 
-        let result = choose(&store, Target::Revision(Revision(end as i64)), "");
+    let toggled = store_with_changes(&[(11, 11, None), (12, 11, Some(0)), (13, 11, Some(1))]);
+    assert_eq!(revision(&toggled, 11).unwrap(), 11);
+}
+
+#[test]
+fn last_revision_of_a_predecessor_is_ambiguous_unless_the_successor_has_all_its_changes() {
+    for (kind, is_ambiguous) in
+        [(LinkKind::Recovers, false), (restores(20), false), (restores(5), true)]
+    {
+        let objects = [snapshot(timeline(1), 20), snapshot(timeline(2), 20)];
+        let store = store(&objects, &[link(1, 20, 2, kind)]);
+
+        let result = choose(&store, Target::Revision(Revision(20)), "");
         assert_eq!(result.is_err(), is_ambiguous, "{result:?}");
     }
 }

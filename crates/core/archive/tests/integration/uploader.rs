@@ -1,13 +1,13 @@
 //! The uploader's timing and takeover rules, in simulated time.
 
-use api::raft::Entry;
-use api::{ClusterId, Identity, Lineage, LogIndex, MemberId, Revision, Term};
+use api::{ClusterId, LogIndex, Term};
 use archive::format::WriteKeys;
-use archive::upload::{Config, Confirmation, Database, Notice, Source, Task, TaskKind};
+use archive::upload::{Config, Confirmation, Database, Facts, Source, Task, TaskKind};
 use archive::upload::{Uploader, Worker};
-use archive::{Catalog, Error, Inventory, Now, Period, Record, Role, SimStore, Timeline, names};
-use member::Provenance;
+use archive::{Catalog, Error, Graph, Inventory, Now, Period, Record, Secret, SimStore, names};
+use member::TermSpan;
 use std::collections::BTreeMap;
+use std::io::Read as _;
 use store::capture::{Delta, Point};
 
 /// Time between two writes, and the latency of the store.
@@ -16,33 +16,49 @@ const SNAPSHOT_MS: u64 = 20_000;
 /// The term of the first write.
 pub(super) const FIRST_TERM: Term = Term(2);
 
-/// The cluster after the write at one position.
-#[derive(Clone, Copy)]
-pub(super) struct At(pub(super) Point);
+/// The cluster at one time.
+#[derive(Clone)]
+pub(super) struct At {
+    pub point: Point,
+    pub ms: u64,
+    /// The position at which each term began, from [`FIRST_TERM`] on.
+    pub term_starts: Vec<u64>,
+    pub database_bytes: u64,
+}
 
 impl Source for At {
     fn now(&self) -> Now {
-        let ms = self.0.position * STEP_MS;
-        Now { monotonic_ms: ms, unix_ms: ms }
+        Now { monotonic_ms: self.ms, unix_ms: self.ms }
     }
 
     fn confirm(&self) -> Result<Confirmation, Error> {
-        Ok(Confirmation { point: self.0, at: self.now() })
+        Ok(Confirmation { point: self.point, at: self.now() })
     }
 
-    fn provenance(&self) -> Provenance {
-        let identity = Identity { cluster_id: ClusterId(1), member_id: MemberId(1) };
-        let election = Entry { term: FIRST_TERM, index: LogIndex(1), ..Entry::default() };
-        let request = Entry { index: LogIndex(2), data: "request".into(), ..election.clone() };
+    fn facts(&self) -> Result<Facts, Error> {
+        let applied = self.point.position;
+        let ends = self.term_starts[1..].iter().map(|next| next - 1).chain([applied]);
 
-        let mut provenance = Provenance::new(identity, Lineage::EMPTY);
-        provenance.history.record_committed(Term(1), &[election, request]);
-        provenance
+        let mut terms = Vec::new();
+        for (term, (first, last)) in (FIRST_TERM.0..).zip(self.term_starts.iter().zip(ends)) {
+            let [first, last] = [*first, last].map(LogIndex);
+            terms.push(TermSpan { term: Term(term), hash: term as u32, first, last });
+        }
+        Ok(Facts { applied, terms, ..Facts::default() })
+    }
+
+    fn secret(&self, _: Option<u32>) -> Result<Secret, Error> {
+        unreachable!("the backup is not encrypted")
+    }
+
+    fn add_entry(&self) -> Result<Point, Error> {
+        unreachable!("each term has a hash, and there is no other cluster")
     }
 
     fn database(&self) -> Result<Database, Error> {
-        let period = Period::at(self.now());
-        Ok(Database { point: self.0, period, size: 0, contents: Box::new(std::io::empty()) })
+        let size = self.database_bytes;
+        let contents = Box::new(blake3::Hasher::new().finalize_xof().take(size));
+        Ok(Database { point: self.point, period: Period::at(self.now()), size, contents })
     }
 }
 
@@ -51,6 +67,7 @@ fn config(nonce: u32) -> Config {
         cluster_id: ClusterId(1),
         nonce,
         key_id: 0,
+        may_follow_encrypted: false,
         interval_ms: 1000,
         snapshot_interval_ms: 1_000_000,
         check_interval_ms: 0,
@@ -62,13 +79,13 @@ fn config(nonce: u32) -> Config {
 /// Three uploaders whose cluster applies one write per step.
 #[derive(Default)]
 struct Cluster {
-    /// Number of times that all machines have rebooted. Each may start a new timeline.
-    reboots: usize,
     position: u64,
     term: Term,
+    /// The term of the last write.
+    point_term: Term,
     leader: usize,
     members: BTreeMap<usize, Uploader>,
-    saved: BTreeMap<usize, Timeline>,
+    term_starts: Vec<u64>,
     /// Each running task, with its member and the state in which it started.
     tasks: Vec<(usize, At, Task)>,
     store: SimStore,
@@ -82,7 +99,7 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Cluster {
-        let mut cluster = Cluster { term: FIRST_TERM, ..Cluster::default() };
+        let mut cluster = Cluster { term: FIRST_TERM, term_starts: vec![0], ..Cluster::default() };
         (0..3).for_each(|n| cluster.restart(n));
 
         cluster.run(60);
@@ -90,27 +107,17 @@ impl Cluster {
     }
 
     fn at(&self) -> At {
-        let position = self.position;
-        let revision = Revision(position as i64);
-        At(Point { position, revision, term: self.term, fingerprint: position })
-    }
-
-    /// Restarts all members without proof that they are not copies.
-    fn reboot(&mut self) {
-        self.reboots += 1;
-        self.saved.clear();
-        for n in 0..3 {
-            self.restart(n);
+        At {
+            point: Point { term: self.point_term, ..super::point(self.position) },
+            ms: self.position * STEP_MS,
+            term_starts: self.term_starts.clone(),
+            database_bytes: 0,
         }
-    }
-
-    fn roles(&self) -> Vec<Role> {
-        Inventory::load(&self.store).unwrap().roles().into_values().collect()
     }
 
     fn restart(&mut self, n: usize) {
         let config = config(n as u32);
-        self.members.insert(n, Uploader::new(config, self.at().0, self.saved.get(&n).copied()));
+        self.members.insert(n, Uploader::new(config, self.at().point));
         self.tasks.retain(|(member, ..)| *member != n);
     }
 
@@ -118,14 +125,16 @@ impl Cluster {
         self.restart(self.leader);
         self.leader = next;
         self.term = Term(self.term.0 + 1);
+        self.term_starts.push(self.position + 1);
     }
 
     fn catalog(&self) -> Catalog {
         self.store.set_down(false);
-        let mut catalogs = Inventory::load(&self.store).unwrap().catalogs;
+        let inventory = Inventory::load(&self.store).unwrap();
+        let graph = Graph::new(&inventory);
 
-        assert!(catalogs.len() <= 1 + self.reboots, "{:?}", catalogs.keys());
-        catalogs.pop_first().map(|(_, catalog)| catalog).unwrap_or_default()
+        assert!(graph.roles.len() <= 1, "{:?}", graph.roles);
+        graph.tips().first().map(|tip| graph.catalog(*tip)).unwrap_or_default()
     }
 
     /// Finishes the tasks that have taken their time.
@@ -160,22 +169,19 @@ impl Cluster {
 
         for _ in 0..seconds * 1000 / STEP_MS {
             self.position += 1;
+            self.point_term = self.term;
             let at = self.at();
             for (n, member) in &mut self.members {
                 let leader_term = (*n == self.leader).then_some(self.term);
-                let deltas = vec![Delta { point: at.0, writes: Vec::new() }];
+                let deltas = vec![Delta { point: at.point, writes: Vec::new() }];
                 member.record_applied(at.now(), leader_term, deltas);
                 member.set_leader(at.now(), *n == self.leader);
             }
 
             self.finish_tasks();
             for (n, member) in &mut self.members {
-                self.tasks.extend(std::iter::from_fn(|| Some((*n, at, member.poll(at.now())?))));
-                for notice in member.take_notices() {
-                    if let Notice::Timeline(timeline) = notice {
-                        self.saved.insert(*n, timeline);
-                    }
-                }
+                self.tasks
+                    .extend(std::iter::from_fn(|| Some((*n, at.clone(), member.poll(at.now())?))));
             }
             worst_ms = worst_ms.max((self.position - self.restorable) * STEP_MS);
         }
@@ -252,7 +258,7 @@ fn deleted_changes_raise_the_age_and_cause_a_new_snapshot() {
 }
 
 #[test]
-fn emptied_store_gets_a_new_timeline() {
+fn emptied_store_gets_a_new_snapshot() {
     let mut cluster = Cluster::new();
     for path in cluster.store.paths() {
         cluster.store.write(&path, None);
@@ -264,29 +270,14 @@ fn emptied_store_gets_a_new_timeline() {
 }
 
 #[test]
-fn rebooted_cluster_takes_over_after_an_interrupted_claim() {
+fn restart_of_all_members_costs_only_a_snapshot() {
     let mut cluster = Cluster::new();
+    cluster.position += 1;
+    (0..3).for_each(|n| cluster.restart(n));
+    cluster.replace_leader(1);
 
-    cluster.reboot();
-    cluster.run(2);
-    cluster.reboot();
-    cluster.run(60);
-
-    assert_eq!(cluster.roles(), [Role::Superseded, Role::Pending, Role::Current]);
-}
-
-#[test]
-fn reboot_does_not_undo_a_promotion() {
-    let mut cluster = Cluster::new();
-    let first = cluster.saved[&0];
-    cluster.reboot();
-    cluster.run(60);
-    Inventory::load(&cluster.store).unwrap().promote(first).put(&cluster.store).unwrap();
-
-    cluster.reboot();
-    cluster.run(60);
-
-    assert_eq!(cluster.roles(), [Role::Current, Role::Retired]);
+    assert!(cluster.run(30) <= SNAPSHOT_MS + 2000);
+    assert!(cluster.run(5) < 2000);
 }
 
 #[test]
@@ -301,19 +292,4 @@ fn change_file_emptied_during_a_restart_is_found_by_the_first_listing() {
 
     cluster.run(30);
     assert_eq!(cluster.catalog().snapshots().count(), 2);
-}
-
-#[test]
-fn claimant_with_a_short_interval_waits_for_the_poll_of_the_owner() {
-    let mut cluster = Cluster { term: FIRST_TERM, ..Cluster::default() };
-    let slow = Config { interval_ms: 10_000, ..config(7) };
-    cluster.members.insert(0, Uploader::new(slow, cluster.at().0, None));
-    cluster.run(60);
-
-    cluster.reboot();
-    cluster.run(55);
-    assert_eq!(cluster.roles(), [Role::Current, Role::Pending]);
-
-    cluster.run(60);
-    assert_ne!(cluster.roles()[1], Role::Pending);
 }

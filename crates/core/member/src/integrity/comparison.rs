@@ -215,7 +215,10 @@ pub(super) fn log_disputes(cx: Context, evidence: &Evidence) {
 impl<T> Member<T> {
     /// Returns what this member reports to its peers.
     pub fn peer_status(&self) -> MemberStatus {
+        let has_witnesses = self.applied.conf_state().voters.len() > 1;
+
         MemberStatus {
+            confirmed: if has_witnesses { self.comparison.confirmed } else { LogIndex(0) },
             provenance: self.provenance().clone(),
             applied: context!(self).applied_position(),
             last: self.raft.last_position(),

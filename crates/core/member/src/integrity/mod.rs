@@ -26,5 +26,6 @@ pub mod provenance;
 pub mod reconcile;
 pub mod snapshot_check;
 pub mod status;
+pub mod terms;
 pub mod verify;
 pub mod wait;

@@ -65,6 +65,10 @@ pub struct MemberStatus {
     /// With an audit log, the index of the latest database snapshot that this process has installed
     /// instead of applying entries. Otherwise 0.
     pub installed_index: LogIndex,
+    /// The highest index at which a quorum of several voters had this member's state while nothing
+    /// was disputed. It is not sent to peers.
+    #[serde(skip)]
+    pub confirmed: LogIndex,
 }
 
 /// Whether a member should be made the leader.

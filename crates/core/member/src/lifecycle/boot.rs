@@ -570,7 +570,7 @@ fn open_existing(
         retry_bootstrap(boot, &mut wal, &mut replay)?;
     }
 
-    apply_force_flag(boot, &store, &mut wal, &mut replay, &mut provenance)?;
+    apply_force_flag(boot, &mut store, &mut wal, &mut replay, &mut provenance)?;
 
     let is_provenance_new = stored.as_ref() != Some(&provenance);
     Ok(Opened {
@@ -746,7 +746,7 @@ fn log_if_backend_is_ahead(snapshot: &WalSnapshot, store: &Store, replay: &Repla
 /// Starts a new history with this member as its only one, if `--force-new-cluster` asks for that.
 fn apply_force_flag(
     boot: &BootConfig,
-    store: &Store,
+    store: &mut Store,
     wal: &mut Wal,
     replay: &mut Replay,
     provenance: &mut Provenance,
@@ -765,6 +765,7 @@ fn apply_force_flag(
         return Ok(());
     }
 
+    let former_terms = provenance.history.former_terms(store, &replay.entries);
     let Identity { member_id, cluster_id } = provenance.identity;
     let local = force::LocalState {
         member_id,
@@ -780,6 +781,10 @@ fn apply_force_flag(
         *provenance = Provenance::new(provenance.identity, Lineage::from_random(boot.member.seed));
         provenance.history.forced_at = replay.hard_state.commit;
         provenance.is_forced = true;
+
+        if boot.store.capture_writes {
+            store.set_former_terms(former_terms);
+        }
     }
     Ok(())
 }

@@ -8,7 +8,8 @@
 //! DATA/member/revision.ages     lets auto-compaction continue after a restart; safe to delete
 //! DATA/member/provenance        the lineage of the data, and what is known about peers' data
 //! DATA/member/quarantine        exists while the data is in doubt, and gives the reason
-//! DATA/member/backup.timeline   the timeline under --backup-url that this directory has written
+//! DATA/member/backup.timeline   the mount point of a file:// backup store
+//! DATA/member/backup.secret     the key of the MACs in the names of an encrypted backup
 //! DATA/member/repair/           the files that a repair is preparing
 //! DATA/member/repair.plan       exists while a repair moves files
 //! DATA/member/repair.lock       empty; locked while a repair moves files
@@ -68,9 +69,14 @@ impl Layout {
         self.data.join("restore.tmp")
     }
 
-    /// Returns the path of the file that names the timeline of continuous backup.
+    /// Returns the path of the file with the mount point of a `file://` backup store.
     pub fn backup_timeline(&self) -> PathBuf {
         self.member.join("backup.timeline")
+    }
+
+    /// Returns the path of the file with the secret under which a backup names its states.
+    pub fn backup_secret(&self) -> PathBuf {
+        self.member.join("backup.secret")
     }
 
     /// Returns the path of the file that stores the [`Provenance`](crate::Provenance).

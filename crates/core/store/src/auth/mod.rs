@@ -38,7 +38,7 @@ const ROOT_USER: &str = "root";
 /// Name of the role that grants all permissions.
 const ROOT_ROLE: &str = "root";
 
-const ENABLED: &[u8] = b"authEnabled";
+pub(crate) const ENABLED: &[u8] = b"authEnabled";
 const REVISION: &[u8] = b"authRevision";
 /// Auth revision of a store that has never had users or roles.
 const FIRST_REVISION: u64 = 1;

@@ -2,6 +2,7 @@
 
 mod auth;
 mod compaction;
+mod data_digest;
 mod extreme_values;
 mod leases;
 mod memory;

@@ -1,4 +1,4 @@
-//! Replaces `runtime/backup.rs` in builds without the `backup` feature. Validation rejects
+//! Replaces `runtime/backup` in builds without the `backup` feature. Validation rejects
 //! `--backup-url` and `--restore-url` in such builds.
 
 use super::inbox::Inbox;

@@ -83,20 +83,23 @@ impl AcceptedOrder {
     /// Fills the staging directory.
     fn prepare(&self, boot: &BootConfig) -> Result<(), Fatal> {
         let stored = Provenance::load(&boot.disk, &boot.layout())?;
-        let stored = stored.filter(|stored| stored.identity == self.member);
-        let own_urls =
-            stored.and_then(|mut stored| stored.members.remove(&stored.identity.member_id));
-        let Some(peer_urls) = own_urls else {
+        let mut stored = stored.filter(|stored| stored.identity == self.member).unwrap_or_default();
+        let Some(peer_urls) = stored.members.remove(&self.member.member_id) else {
             return Err(Fatal::Config("the files do not belong to the ordered member".into()));
         };
 
         match self.role {
-            RecoveryRole::NewCluster => self.prepare_new_cluster(boot, peer_urls),
+            RecoveryRole::NewCluster => self.prepare_new_cluster(boot, &stored.history, peer_urls),
             RecoveryRole::Rejoin => swap::begin(&boot.disk, &boot.layout()).map(drop),
         }
     }
 
-    fn prepare_new_cluster(&self, boot: &BootConfig, peer_urls: Vec<String>) -> Result<(), Fatal> {
+    fn prepare_new_cluster(
+        &self,
+        boot: &BootConfig,
+        history: &crate::History,
+        peer_urls: Vec<String>,
+    ) -> Result<(), Fatal> {
         let mut original = boot.open_verified_store()?;
         let (applied, _) = original.publish();
         let base = LogPosition { term: applied.term(), index: applied.index() };
@@ -113,6 +116,7 @@ impl AcceptedOrder {
         let survivor = Survivor {
             database: applied.db_snapshot(),
             entries: &entries,
+            history,
             options: boot.store.clone(),
             progress: &|_| (),
         };

@@ -6,7 +6,7 @@
 
 use super::swap;
 use crate::restore::Alarms;
-use crate::{Fatal, InitialCluster, InitialMember, Layout, restore};
+use crate::{Fatal, History, InitialCluster, InitialMember, Layout, restore};
 use api::raft::{Entry, EntryKind};
 use api::{ClusterId, Identity, Revision};
 use bolt::{DbSnapshot, YieldHook};
@@ -32,6 +32,8 @@ pub struct Survivor<'a> {
     pub database: DbSnapshot,
     /// The WAL's entries after the backend's consistent index, including uncommitted ones.
     pub entries: &'a [Entry],
+    /// What the member knows about its log.
+    pub history: &'a History,
     /// The options with which the entries are applied.
     pub options: store::Options,
     /// Receives the size in bytes of each part of `database` that has been copied.
@@ -78,6 +80,8 @@ impl Survivor<'_> {
             ..self.options.clone()
         };
         let mut store = Store::open(disk.clone(), path, options)?;
+        let former_terms = self.history.former_terms(&mut store, self.entries);
+        store.set_former_terms(former_terms);
         apply_entries(&mut store, self.entries)?;
 
         let (applied, _) = store.publish();

@@ -1,5 +1,7 @@
 //! Connects the member to the `backup` crate, for `--backup-url` and `--restore-url`.
 
+mod files;
+
 use super::Phase;
 use super::db_snapshot::OutgoingSnapshot;
 use super::inbox::Inbox;
@@ -8,27 +10,35 @@ use super::responder::Responder;
 use super::shared::Shared;
 use crate::config::Config;
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::BackupView;
 use api::{Identity, MemberId};
-use archive::output::DataDir;
-use archive::restore::{self, Backup, Observer, Target};
-use archive::upload::{Confirmation, Database, Notice, OwnershipStatus, Source, Status};
-use archive::{Error, Now, Period, Timeline, names};
-use backup::upload::{Clock, Host, Origin};
+use archive::restore::{self, Backup, Bootstrap, Bootstrapped, Observer};
+use archive::upload::{Confirmation, Database, Facts, Notice, Sighting, Source, Standing, Status};
+use archive::{Error, Now, Period, Secret, Timeline, names};
+use backup::upload::{Clock, Host, Origin, Settings};
 use backup::{Repository, Volume};
+use bytes::Bytes;
 use disk::RealDisk;
+use futures_util::future::join_all;
 use member::event_log::{Event, Kind};
-use member::{Call, InitialCluster, Input, Layout, Principal, Provenance, Request};
+use member::{Call, InitialCluster, Input, Layout, Principal, Request};
 use parking_lot::Mutex;
+use rafthttp::{PeerClient, Url};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use store::capture::Point;
 use tokio::sync::oneshot;
 use tracing::{error, info, warn};
 
 pub use backup::upload::Service;
+
+/// Maximum time for which a task waits for a peer's secret, or for the member's own status.
+const WAIT: Duration = Duration::from_secs(3);
+/// Interval at which a task looks for a newer status of the member.
+const STATUS_POLL: Duration = Duration::from_millis(5);
 
 /// Starts the uploader if `--backup-url` is set. Does not wait for the store.
 ///
@@ -45,7 +55,12 @@ pub fn start(
     }
 
     let layout = Layout::new(&config.data_path(), None);
-    let volume = load_volume(&layout);
+    let volume = Volume::new(files::load_mount_point(&layout));
+    if let Some(secret) = files::load_secret(&layout) {
+        *shared.backup_secret.lock() = Bytes::copy_from_slice(&secret.0);
+    }
+
+    let settings = config.backup_settings()?;
     let host = LocalMember {
         id: identity.member_id,
         shared: shared.clone(),
@@ -54,6 +69,7 @@ pub fn start(
         volume,
         layout,
         interval: config.backup_interval,
+        settings: describe_settings(&settings),
         clock: Clock::start(),
         reported_overflows: AtomicU64::new(0),
     };
@@ -63,7 +79,6 @@ pub fn start(
         cluster_id: identity.cluster_id,
         // The deltas of the entries that the boot has replayed are still to come.
         base: shared.applied.load().db_snapshot_point(),
-        proven: host.load_timeline(),
     };
 
     // A member that has failed must upload nothing more, because its state may be wrong.
@@ -71,7 +86,7 @@ pub fn start(
     let repository = Repository::open(&config.backup_url)?
         .with_cancellation(failed)
         .with_volume(host.volume.clone());
-    Service::start(repository, config.backup_settings()?, origin, host).map(Some)
+    Service::start(repository, settings, origin, host).map(Some)
 }
 
 /// Checks the provider's configuration as [`start`] does, without contacting the store.
@@ -85,10 +100,20 @@ pub fn check(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the volume that was saved with the timeline. Unlike the timeline, it survives a reboot.
-fn load_volume(layout: &Layout) -> Volume {
-    let saved = std::fs::read_to_string(layout.backup_timeline()).unwrap_or_default();
-    Volume::new(saved.lines().nth(2).unwrap_or_default().into())
+/// Returns the settings that the doctor compares between members.
+fn describe_settings(settings: &Settings) -> Vec<String> {
+    let keys = match (settings.keys.id(), &settings.keys.encryptor) {
+        (0, _) => "none".to_owned(),
+        (id, None) => format!("{id:08x}, unencrypted"),
+        (id, Some(_)) => format!("{id:08x}"),
+    };
+
+    vec![
+        format!("--backup-recipients and --backup-auth-key-file: {keys}"),
+        format!("--backup-interval: {:?}", settings.interval),
+        format!("--backup-snapshot-interval: {:?}", settings.snapshot_interval),
+        format!("--backup-retention: {:?}", settings.retention),
+    ]
 }
 
 struct LocalMember {
@@ -99,6 +124,8 @@ struct LocalMember {
     volume: Volume,
     saved_mount_point: Mutex<PathBuf>,
     interval: Duration,
+    /// See [`describe_settings`].
+    settings: Vec<String>,
     clock: Clock,
     reported_overflows: AtomicU64,
 }
@@ -120,54 +147,63 @@ impl LocalMember {
         result.map_err(|e| Error::Cluster(format!("cannot read the member's state: {e}")))
     }
 
-    /// Returns a text that no copy of the data directory and no other history has.
-    ///
-    /// A cloned disk has the same inodes, so the text also names this run of the kernel. After a
-    /// reboot, the member cannot know that it is not the clone.
-    fn location(&self) -> Option<String> {
-        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-        let directory = std::fs::metadata(&self.layout.member).ok()?;
-        let Provenance { identity, history, .. } = self.provenance();
-        let lineage = history.lineage;
-
-        let device = directory.dev();
-        let inode = directory.ino();
-        Some(format!("{} {device} {inode} {:x} {lineage}", boot_id.trim(), identity.cluster_id))
+    /// Sends a request whose response does not matter, and returns a state that is at least as new.
+    fn point_after(&self, request: Request) -> Result<Point, Error> {
+        self.call(request, |out| {
+            Responder::callback(|result| {
+                let _ = out.send(result);
+            })
+        })?;
+        Ok(self.shared.applied.load().point())
     }
 
-    /// Returns the timeline that this very data directory has written.
-    fn load_timeline(&self) -> Option<Timeline> {
-        let saved = std::fs::read_to_string(self.layout.backup_timeline()).ok()?;
-        let mut lines = saved.lines();
-        let timeline = lines.next()?;
-        let location = lines.next()?;
+    /// Asks all members for their secret, and returns the one with this `id`.
+    fn fetch_secret(&self, id: u32) -> Option<Secret> {
+        let members = self.shared.applied.load().members();
+        let peers = members.iter().filter(|member| member.id != self.id.0);
+        let urls: Vec<Url> =
+            peers.flat_map(|peer| &peer.peer_ur_ls).flat_map(|u| Url::parse(u)).collect();
 
-        if location != self.location()? {
-            return None;
-        }
-        names::parse_timeline(timeline)
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+        let responses = runtime.block_on(async {
+            let client = PeerClient::new(self.shared.credentials.connector.clone(), WAIT / 3, WAIT);
+            join_all(urls.iter().map(|url| rafthttp::backup_secret(&client, url))).await
+        });
+        runtime.shutdown_background();
+
+        let mut secrets = responses.iter().flatten().filter_map(|bytes| to_secret(bytes));
+        secrets.find(|secret| secret.id() == id)
     }
 
-    /// Saves the mount point if it has changed, even if this member has no timeline yet.
+    /// Saves the mount point if it has changed.
     fn save_new_mount_point(&self) {
-        let is_saved = *self.saved_mount_point.lock() == self.volume.mount_point();
-        if !is_saved {
-            self.save_timeline(&self.load_timeline().map(names::timeline).unwrap_or_default());
-        }
-    }
-
-    fn save_timeline(&self, timeline: &str) {
-        let path = self.layout.backup_timeline();
-        let location = self.location().unwrap_or_default();
         let mount_point = self.volume.mount_point();
-        let text = format!("{timeline}\n{location}\n{}\n", mount_point.display());
-        *self.saved_mount_point.lock() = mount_point;
+        let mut saved = self.saved_mount_point.lock();
 
-        // Without the file, a restart starts a new timeline and accepts any volume.
-        if let Err(error) = RealDisk::shared().write_atomically(&path, text.as_bytes()) {
-            warn!(path = %path.display(), %error, "failed to save the name of the backup timeline");
+        if *saved != mount_point {
+            files::save_mount_point(&self.layout, &mount_point);
+            *saved = mount_point;
         }
     }
+
+    fn view(&self, sighting: Option<Sighting>) -> BackupView {
+        let settings = self.settings.clone();
+        let Some(Sighting { snapshot, since_ms, listed_ms }) = sighting else {
+            return BackupView { settings, ..BackupView::default() };
+        };
+
+        let now_ms = self.now().monotonic_ms;
+        BackupView {
+            settings,
+            listed_ms: now_ms.saturating_sub(listed_ms).max(1),
+            snapshot: snapshot.as_ref().map(names::object).unwrap_or_default(),
+            snapshot_known_ms: now_ms.saturating_sub(since_ms),
+        }
+    }
+}
+
+fn to_secret(bytes: &[u8]) -> Option<Secret> {
+    bytes.try_into().ok().map(Secret)
 }
 
 impl Source for LocalMember {
@@ -178,17 +214,42 @@ impl Source for LocalMember {
     fn confirm(&self) -> Result<Confirmation, Error> {
         let requested_at = self.now();
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
-        self.call(request, |out| {
-            Responder::callback(|result| {
-                let _ = out.send(result);
-            })
-        })?;
-
-        Ok(Confirmation { point: self.shared.applied.load().point(), at: requested_at })
+        Ok(Confirmation { point: self.point_after(request)?, at: requested_at })
     }
 
-    fn provenance(&self) -> Provenance {
-        self.shared.peer_status.lock().provenance.clone()
+    fn facts(&self) -> Result<Facts, Error> {
+        let applied = self.shared.applied.load();
+        let deadline = Instant::now() + WAIT;
+
+        // The core thread publishes the status less often than the state.
+        while Instant::now() < deadline {
+            let status = self.shared.peer_status.lock().clone();
+            if status.applied.index >= applied.index() {
+                return Facts::of(&status, &applied);
+            }
+            std::thread::sleep(STATUS_POLL);
+        }
+        Err(Error::Cluster("cannot read the member's state: it is not responding".to_owned()))
+    }
+
+    fn secret(&self, wanted: Option<u32>) -> Result<Secret, Error> {
+        let own = to_secret(&self.shared.backup_secret.lock());
+        let missing = wanted.filter(|id| own.is_none_or(|own| own.id() != *id));
+        let secret = match missing.and_then(|id| self.fetch_secret(id)).or(own) {
+            Some(secret) => secret,
+            None => files::random_secret()?,
+        };
+
+        if Some(secret) != own {
+            files::save_secret(&self.layout, secret);
+            *self.shared.backup_secret.lock() = Bytes::copy_from_slice(&secret.0);
+        }
+        Ok(secret)
+    }
+
+    fn add_entry(&self) -> Result<Point, Error> {
+        // Listing the alarms goes through the log, and works whatever alarm is active.
+        self.point_after(Request::Alarm(pb::AlarmRequest::default()))
     }
 
     fn database(&self) -> Result<Database, Error> {
@@ -216,8 +277,6 @@ impl Host for LocalMember {
         self.shared.memory.plan().queue()
     }
 
-    /// A member that has caught up has published itself. That request is the first entry by which a
-    /// copy's history differs from its original's for certain, so a claim must come after it.
     fn is_leader(&self) -> bool {
         self.shared.status.leader() == self.id && self.shared.status.is_caught_up()
     }
@@ -226,16 +285,10 @@ impl Host for LocalMember {
         record_event(&self.shared.inspector, &notice);
 
         match notice {
-            Notice::Timeline(timeline) => {
-                let timeline = names::timeline(timeline);
-                info!(timeline, "using backup timeline");
-                self.save_timeline(&timeline);
-            }
-            Notice::Ownership(timeline, status) => log_ownership(timeline, &status),
-            Notice::Objected(claimant) => warn!(
-                timeline = names::timeline(claimant),
-                "another cluster, perhaps a copy or a rehearsal, wants to back up to this \
-                 cluster's --backup-url; objecting"
+            Notice::Standing(timeline, standing) => log_standing(timeline, &standing),
+            Notice::Outvoted(timeline, position) => warn!(
+                timeline = names::timeline(timeline),
+                position, "dropping a state from the backup, because a quorum has other data"
             ),
             Notice::Snapshot(snapshot) => {
                 let object = names::object(&snapshot);
@@ -259,6 +312,7 @@ impl Host for LocalMember {
 
     fn set_status(&self, status: Status) {
         self.save_new_mount_point();
+        self.shared.inspector.set_backup_view(self.view(status.sighting));
 
         let reported = self.reported_overflows.swap(status.overflows, Ordering::Relaxed);
         if status.overflows > reported {
@@ -289,33 +343,30 @@ fn record_event(inspector: &Inspector, notice: &Notice) {
         Notice::Failed(error) => inspector.set_backup_error(Some(error.to_string())),
         Notice::Recovered => inspector.set_backup_error(None),
         Notice::Damaged(..) => fault("a backup object was found damaged"),
-        Notice::Ownership(_, OwnershipStatus::Rival(_) | OwnershipStatus::Silenced) => {
+        Notice::Standing(_, Standing::Conflict(_) | Standing::Dropped) => {
             fault("another cluster uses the backup URL");
         }
         _ => {}
     }
 }
 
-fn log_ownership(timeline: Timeline, status: &OwnershipStatus) {
+fn log_standing(timeline: Timeline, standing: &Standing) {
     let timeline = names::timeline(timeline);
 
-    match status {
-        OwnershipStatus::Waiting => {}
-        OwnershipStatus::Current => {
-            info!(timeline, "a restore of the backup uses this cluster's timeline")
-        }
-        OwnershipStatus::Rival(rivals) => error!(
+    match standing {
+        Standing::Unknown => {}
+        Standing::Sole | Standing::Shared => info!(timeline, "using backup timeline"),
+        Standing::Conflict(rivals) => error!(
             timeline,
             rivals = Vec::from_iter(rivals.iter().copied().map(names::timeline)).join(","),
             "backup failed: --backup-url also has another cluster's backup, so a restore cannot \
              choose; compare them with etcdctl backup list URL, and run \
              etcdctl backup promote URL TIMELINE"
         ),
-        OwnershipStatus::Silenced => error!(
+        Standing::Dropped => error!(
             timeline,
-            "backup failed: --backup-url belongs to another cluster, so this one is not backed \
-             up; give it its own URL, or stop the other one and run \
-             etcdctl backup promote URL TIMELINE"
+            "backup failed: another cluster's timeline was promoted, so this one is not backed \
+             up; give it its own URL, or run etcdctl backup promote URL TIMELINE"
         ),
     }
 }
@@ -370,12 +421,6 @@ pub fn restore(
     let log = StepLog(stopping);
 
     let backup = Backup::open(Arc::new(repository), &log)?;
-    if backup.is_empty() && config.restore_allow_empty {
-        warn!(url = config.restore_url, "found no backup to restore; starting an empty cluster");
-        return Ok(Some(initial.clone()));
-    }
-
-    // Choose the state to restore.
     let request = restore::Request {
         target: names::parse_target(&config.restore_to)?,
         timeline: config.restore_timeline.clone(),
@@ -383,65 +428,49 @@ pub fn restore(
             &config.restore_identity_file,
             &config.backup_auth_key_file,
         )?,
+        ignores_auth: false,
     };
-    let choice = backup.choose(&request)?;
-    info!(point = %choice, "chose the state to restore");
+    let wal_dir = config.wal_path();
+    let bootstrap = Bootstrap {
+        request: &request,
+        allows_empty: config.restore_allow_empty,
+        disk: &RealDisk::shared(),
+        data_dir: &config.data_path(),
+        wal_dir: wal_dir.as_deref(),
+        wal: Default::default(),
+        members: initial.members.clone(),
+        now_ms: &backup::unix_ms,
+        random: backup::random()?,
+    };
 
-    let disk = RealDisk::shared();
-    let output = DataDir::prepare(&disk, &config.data_path(), config.wal_path().as_deref())?;
+    match bootstrap.run(&backup, &log, must_wait)? {
+        Bootstrapped::Empty => {
+            let url = &config.restore_url;
+            warn!(url, "found no backup to restore; starting an empty cluster");
+            Ok(Some(initial.clone()))
+        }
+        Bootstrapped::Waiting => Ok(None),
+        Bootstrapped::Restored { cluster, choice, revision, warnings } => {
+            for warning in warnings {
+                warn!(warning, "the backup is incomplete");
+            }
+            if revision >= restore::REVISION_LIMIT {
+                warn!(
+                    "the restored revision has 15 or more digits, which Lua clients cannot handle"
+                );
+            }
 
-    // The cluster may have grown after an older restore point, so read the newest members too.
-    let mut latest_members = None;
-    if request.target != Target::Latest {
-        latest_members = backup.latest_members(&request, &disk, output.staging(), &log)?;
-        if latest_members.is_none() {
-            warn!(
-                "cannot tell whether members were added after the restore point, because the \
-                 latest state cannot be restored"
+            let (tip, last) = choice.tip();
+            info!(
+                timeline = names::timeline(choice.timeline),
+                restored_revision = choice.point.revision.0,
+                restored_time = names::time(choice.time_ms),
+                new_revision = revision.0,
+                replaces =
+                    format!("timeline {} up to {}", names::timeline(tip), names::end_of(&last)),
+                "restored backup"
             );
+            Ok(Some(cluster))
         }
     }
-
-    // Restore the database into the staging directory.
-    let restored = backup.restore(&request, choice, &disk, output.staging(), &log)?;
-    for error in &restored.warnings {
-        warn!(error, "used other backup objects in place of a damaged one");
-    }
-
-    // Leave the data directory empty if one of the backup's members may have newer data.
-    let backup_members = match latest_members {
-        Some(members) => members,
-        None => restored.members()?,
-    };
-    if must_wait(&backup_members) {
-        return Ok(None);
-    }
-
-    // Move the revision past all that the old cluster can have issued.
-    let revision = backup.bump_revision(&restored, backup::unix_ms(), &log)?;
-    if revision >= restore::REVISION_LIMIT {
-        warn!("the restored revision has 15 or more digits, which Lua clients cannot handle");
-    }
-
-    // Complete the data directory as that of a new cluster with the configured members.
-    let choice = &restored.choice;
-    let initial_members = initial.members.clone();
-    let cluster =
-        output.finish(choice.timeline, initial_members, backup::random()?, Default::default())?;
-
-    // A cluster that backs up elsewhere, such as a rehearsal, must leave this store unchanged.
-    if config.backup_url.trim_end_matches('/') == config.restore_url.trim_end_matches('/')
-        && let Err(error) = backup.record_restore(choice, cluster.cluster_id)
-    {
-        warn!(%error, "failed to record the restore in the backup");
-    }
-
-    info!(
-        timeline = names::timeline(choice.timeline),
-        restored_revision = choice.point.revision.0,
-        restored_time = names::time(choice.time_ms),
-        new_revision = revision.0,
-        "restored backup"
-    );
-    Ok(Some(cluster))
 }
