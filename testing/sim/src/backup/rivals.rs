@@ -195,9 +195,12 @@ impl World {
 
         self.others.extend(self.production.take());
         self.has_rivals = true;
+        let old_state = self.log.len() - 1;
+        let start_ms = self.true_ms;
         self.replace_production(&image);
         self.run_up_to(15_000)?;
         self.others.pop();
+        self.undone.push((start_ms..self.true_ms, old_state));
 
         self.put();
         self.settle()

@@ -55,7 +55,8 @@ pub struct World {
     pub log: Vec<LogEntry>,
     /// The true times whose changes a rollback has undone, with the index in `log` of the state
     /// that it went back to. Once the operator has promoted the rolled-back cluster, a restore
-    /// follows its history, in which that state lasted.
+    /// follows its history, in which that state lasted. It also lasts while an old cluster runs
+    /// beside its successor.
     pub undone: Vec<(Range<u64>, usize)>,
     /// The true time until which a restore may fail although the leader reports health, because it
     /// has yet to check the objects.

@@ -264,13 +264,14 @@ impl Observation<'_> {
         for (is_dropped, Reverse(other)) in others {
             let Some(link) = self.link(graph, other, timeline) else { continue };
 
-            // A history that has gone on without a dropped timeline is the one that was chosen.
+            // A cluster that continues a dropped timeline is dropped too, unless its history has
+            // gone on without that timeline, and so is the one that was chosen.
             let is_chosen = || {
                 let log = links.log(timeline).0.into_keys();
                 let mut stored = log.filter(|own| self.inventory.catalogs.contains_key(own));
                 stored.any(|own| !own.is_legacy && (other.is_legacy || own.number >= other.number))
             };
-            if !(is_dropped && is_chosen()) {
+            if !is_dropped || link.kind == LinkKind::Continues && !is_chosen() {
                 add(links, link);
             }
         }
