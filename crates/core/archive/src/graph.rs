@@ -12,6 +12,7 @@
 use crate::{Catalog, Inventory, Link, LinkKind, Object, Promotion, Record, RestorePoint};
 use crate::{Timeline, legacy, names};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 /// The timelines of a history, each with the position up to which it belongs to that history.
 #[derive(Clone, Debug, Default)]
@@ -334,12 +335,28 @@ impl<'a> Graph<'a> {
             || legacy::has_pending_restore(self.inventory, tip, position)
     }
 
-    /// Returns a tip whose cluster was restored to `point`, and has changed its data since.
-    pub fn changed_since_restore_to(&self, point: RestorePoint) -> Option<Timeline> {
+    /// Returns whether a quorum has voided later states of the log of `tip` than it has.
+    pub fn lacks_outvoted_changes(&self, tip: Timeline) -> bool {
+        let position = self.end(tip).map_or(0, |last| last.end.position);
+        let log = self.links.log(tip);
+
+        self.inventory.outvoted.iter().any(|Object { timeline, end, .. }| {
+            let is_related =
+                log.has(*timeline, end.position) || self.links.log(*timeline).has(tip, position);
+            end.position > position && is_related
+        })
+    }
+
+    /// Returns a tip whose cluster was restored to one of `points`, and has changed its data since.
+    pub fn changed_since_restore_to(
+        &self,
+        points: RangeInclusive<RestorePoint>,
+    ) -> Option<Timeline> {
         self.tips().into_iter().find(|tip| {
             let past = self.links.past(*tip);
             let mut restores: Vec<Link> = self.links.within(&past).collect();
-            restores.retain(|link| link.kind == LinkKind::Restores(point));
+            restores
+                .retain(|link| matches!(link.kind, LinkKind::Restores(p) if points.contains(&p)));
 
             let is_unchanged = restores.iter().any(|link| self.ends[tip].end.has_data(link.data));
             !restores.is_empty() && !is_unchanged

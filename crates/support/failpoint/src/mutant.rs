@@ -218,6 +218,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("silenceCountsAsAbsence", "a member is removed as dead during the restart that fixes it"),
     ("backupUncoveredTimeAccepted", "a time after the end of a timeline restores its last state"),
     ("backupLinksWithoutProof", "a cluster supersedes a timeline that is not in its past"),
+    ("backupOwnUploadLooksForeign", "a leader forks because of an upload during its listing"),
+    ("backupStrangerTrusted", "a leader counts on a clone's object that it cannot compare"),
     ("backupLinkCoversLaterUploads", "a link supersedes what was uploaded beyond it"),
     ("backupIdleClusterSilent", "an idle cluster does not say that another has followed it"),
     ("backupDigestIgnored", "an uploader continues a state that has other data than its own"),

@@ -379,13 +379,16 @@ impl Cluster {
 
     // ---- Uploaders ----
 
-    /// Gives a member's uploader its results, and takes its new tasks. Returns its notices.
-    pub fn step(&mut self, member: usize) -> Vec<Notice> {
+    /// Gives a member's uploader its results, and takes its new tasks. Returns its notices. A
+    /// listing takes a while, so whole uploads can overtake it.
+    pub fn step(&mut self, rng: &mut Rng, member: usize) -> Vec<Notice> {
         let now = self.now(member);
         let process = &mut self.processes[member];
 
         process.uploader.set_leader(now, member == self.leader);
-        for (kind, result) in process.finished.drain(..).rev() {
+        let is_due = |(kind, _): &mut (TaskKind, _)| *kind != TaskKind::List || rng.one_in(3);
+        let arrived = Vec::from_iter(process.finished.extract_if(.., is_due));
+        for (kind, result) in arrived.into_iter().rev() {
             process.uploader.complete(now, kind, result);
         }
         process.running.extend(std::iter::from_fn(|| process.uploader.poll(now)));

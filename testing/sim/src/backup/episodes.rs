@@ -26,6 +26,7 @@ const EPISODES: &[(&str, Episode)] = &[
     ("rehearsal", World::rehearsal),
     ("idle copy", World::idle_copy),
     ("memory clone", World::memory_clone),
+    ("lost memory clone", World::lost_memory_clone),
     ("other cluster during downtime", World::other_during_downtime),
     ("long downtime", World::long_downtime),
     ("migration", World::migration),
@@ -111,7 +112,7 @@ impl World {
     }
 
     /// Restarts all of production's uploaders on the same machines.
-    fn restart_in_place(&mut self) {
+    pub(super) fn restart_in_place(&mut self) {
         let mut production = self.production.take().expect("production is running");
         production.start(&mut self.rng);
         self.production = Some(production);
@@ -163,7 +164,7 @@ impl World {
         self.run_up_to(5000)
     }
 
-    fn snapshot_request(&mut self) -> Result<(), String> {
+    pub(super) fn snapshot_request(&mut self) -> Result<(), String> {
         self.wait_for_health()?;
         let snapshots = |world: &World| {
             BTreeSet::from_iter(world.inventory().objects().filter(Object::is_snapshot))

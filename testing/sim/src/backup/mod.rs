@@ -40,6 +40,8 @@ pub const MUTANTS: &[&str] = &[
     "backupRetentionTooEager",
     "backupUncoveredTimeAccepted",
     "backupLinksWithoutProof",
+    "backupOwnUploadLooksForeign",
+    "backupStrangerTrusted",
     "backupLinkCoversLaterUploads",
     "backupIdleClusterSilent",
     "backupDigestIgnored",

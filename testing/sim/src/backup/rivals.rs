@@ -132,6 +132,37 @@ impl World {
         self.wait_until_complete()
     }
 
+    /// Lets such a clone upload a state that lies inside one of production's change files. The
+    /// clone is lost before it notices, so no rule can keep its write.
+    pub(super) fn lost_memory_clone(&mut self) -> Result<(), String> {
+        self.wait_until_complete()?;
+        let image = self.production().image();
+        let mut clone = self.open(&image);
+        clone.resume(&mut self.rng);
+        clone.is_dropped = true;
+        self.has_rivals = true;
+        self.others.push(clone);
+        self.run_for(2000)?;
+
+        self.others.last_mut().expect("it was just added").put(&mut self.rng, "k0".into(), 0);
+        (0..3).for_each(|_| self.put());
+        self.run_for(2 * self.flags.config.interval_ms)?;
+        self.others.pop();
+        self.await_notice();
+        self.settle()?;
+
+        // A follower may still have the deltas that contradict the clone, and forks if it leads.
+        let production = self.production.as_mut().expect("production is running");
+        production.elect(&mut self.rng);
+        self.has_rivals = true;
+        self.settle()?;
+
+        self.production.as_mut().expect("production is running").elect(&mut self.rng);
+        self.settle()?;
+        self.restart_in_place();
+        self.wait_until_complete()
+    }
+
     /// Restores the backup onto other machines, which use production's URL.
     pub(super) fn rehearsal(&mut self) -> Result<(), String> {
         self.wait_for_health()?;
@@ -235,11 +266,18 @@ impl World {
     pub(super) fn leftover_flag(&mut self) -> Result<(), String> {
         self.put();
         let target = Target::Revision(self.production().revision());
+
+        // Once retention has run, the revision means this snapshot's later position.
+        self.wait_until_complete()?;
+        self.production.as_mut().expect("production is running").elect(&mut self.rng);
+        self.snapshot_request()?;
         self.put();
         self.wait_until_complete()?;
+
         let Some(image) = self.restore_cluster(target)? else { return Ok(()) };
         self.replace_production(&image);
         self.put();
+        self.run_up_to(3 * self.flags.config.retention_ms.clamp(1, 25_000))?;
         self.wait_until_complete()?;
 
         if self.restore_member(target, new_disk(0)).is_ok() {

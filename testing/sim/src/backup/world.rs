@@ -231,7 +231,7 @@ impl World {
         }
 
         for member in 0..cluster.processes.len() {
-            for notice in cluster.step(member) {
+            for notice in cluster.step(&mut self.rng, member) {
                 self.trace(|| format!("{name} {member}: {notice:?}"));
             }
 

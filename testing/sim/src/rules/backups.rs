@@ -83,6 +83,7 @@ impl Cluster {
             inventory,
             facts: &facts,
             latest: self.point(applied),
+            reached: self.position(),
             state_at: &state_at,
             cluster_id: self.id,
             secret: Secret::PUBLIC,
@@ -196,8 +197,7 @@ impl State {
         let timeline = self.clusters[n].timeline?;
         let graph = Graph::new(&self.store);
         let boundaries = RETENTION.boundaries(&graph, timeline);
-        let is_own = |snapshot: &&Object| snapshot.timeline.cluster_id == timeline.cluster_id;
-        let expired = RETENTION.expired(&graph, boundaries.iter().rfind(is_own)?);
+        let expired = RETENTION.expired(&graph, boundaries.last()?);
 
         self.has_pruned |= !expired.objects.is_empty();
         expired.objects.iter().for_each(|object| self.store.remove(object));

@@ -196,6 +196,13 @@ fn delete(call: &mut Call) -> Result<(), Exit> {
         )));
     }
 
+    if !graph.tips().into_iter().any(|tip| graph.catalog(tip).newest_plan().is_some()) {
+        return Err(Exit::error(format!(
+            "the timeline that has replaced {name} has no snapshot; wait until its cluster has \
+             uploaded one"
+        )));
+    }
+
     let objects = graph.exclusive_objects(timeline);
     let bytes = objects.iter().fold(0u64, |sum, object| sum.saturating_add(object.size));
     let size = format!("{} objects of {}", objects.len(), gocompat::format_bytes(bytes));

@@ -60,7 +60,7 @@ impl Bootstrap<'_> {
         }
 
         let choice = backup.choose(request)?;
-        refuse_leftover_flag(backup, &choice)?;
+        refuse_leftover_flag(backup, request.target, &choice)?;
         let output = DataDir::prepare(disk, self.data_dir, self.wal_dir)?;
 
         // The cluster may have grown after an older restore point, so read the newest members too.
@@ -103,12 +103,23 @@ impl Bootstrap<'_> {
 
 /// Fails if a cluster was restored to `choice` before, and has uploaded changes since. The flags
 /// that chose it have then probably been forgotten, and would drop those changes.
-fn refuse_leftover_flag(backup: &Backup, choice: &Choice) -> Result<(), Error> {
+fn refuse_leftover_flag(backup: &Backup, target: Target, choice: &Choice) -> Result<(), Error> {
     if failpoint::mutant!("backupLeftoverFlagObeyed") {
         return Ok(());
     }
+
+    // A revision means its first restorable state, which retention can make a later one.
+    let point = choice.restore_point();
+    let mut earliest = point;
+    let catalog = &choice.candidates[choice.chosen].catalog;
+    let is_first = catalog.windows().iter().any(|w| w.first.end.position == point.position);
+    if is_first && let Target::Revision(revision) = target {
+        let earlier = catalog.objects.iter().rfind(|object| object.end.revision < revision);
+        earliest.position = earlier.map_or(0, |object| object.end.position + 1);
+    }
+
     let graph = Graph::new(&backup.inventory);
-    let Some(tip) = graph.changed_since_restore_to(choice.restore_point()) else { return Ok(()) };
+    let Some(tip) = graph.changed_since_restore_to(earliest..=point) else { return Ok(()) };
 
     let last = graph.end(tip).expect("a tip has objects");
     Err(Error::Unrestorable(format!(

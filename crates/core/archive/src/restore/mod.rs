@@ -230,6 +230,13 @@ impl Backup {
             )));
         }
 
+        if request.target == Target::Latest && graph.lacks_outvoted_changes(tip) {
+            let cause = "the latest changes were uploaded by a member with wrong data, and no other \
+                         member has replaced them yet";
+            let message = self.with_ranges(cause, candidates(&graph, tip, false), request);
+            return Err(Error::Unrestorable(message));
+        }
+
         self.choose_before(&graph, tip, request)
     }
 

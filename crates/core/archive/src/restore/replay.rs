@@ -95,7 +95,11 @@ impl Job<'_> {
         let options =
             store::Options { cache_bytes: CACHE_BYTES, capture_writes: true, ..Default::default() };
         let store = Store::open(self.disk.clone(), self.path, options);
-        let (state, _) = store.map_err(|e| Error::Local(e.to_string()))?.publish();
+        let failed = |error| match error {
+            store::Error::Damaged(reason) => Failure::Object(Invalid::Contents(reason)),
+            _ => Error::Local(error.to_string()).into(),
+        };
+        let (state, _) = store.map_err(failed)?.publish();
 
         let Point { revision, digest, .. } = state.point();
         let mut is_right = expected.matches(&Point { revision, digest, ..expected });

@@ -12,12 +12,16 @@
 //! leader voids the others. Otherwise it starts a *fork*, before which term hashes prove nothing.
 
 use super::Facts;
-use crate::{Graph, Inventory, Link, LinkKind, Links, Object, Past, Record};
+use crate::{Graph, Inventory, Link, LinkKind, Links, Object, Past, Record, Role};
 use crate::{Secret, Stamp, State, Timeline};
 use api::ClusterId;
 use member::TermSpan;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use store::capture::Point;
+
+/// Maximum difference between the numbers of two consecutive forks of a term.
+const FORK_STEP_MAX: u32 = 1 << 24;
 
 /// What a restore of the latest state would make of a cluster's uploads.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,7 +31,7 @@ pub enum Standing {
     Unknown,
     /// No other cluster has a tip.
     Sole,
-    /// Another cluster has the only tip, but with the same data.
+    /// Another history ends with the same data. One of the two is the only tip until that changes.
     Shared,
     /// These tips belong to other clusters.
     Conflict(Vec<Timeline>),
@@ -42,6 +46,8 @@ pub struct Observation<'a> {
     pub facts: &'a Facts,
     /// The result of a linearizable read that began after the listing.
     pub latest: Point,
+    /// The position that the member has reached by now. It may have uploaded that since `facts`.
+    pub reached: u64,
     /// Returns the member's state at a position, if it still knows it.
     pub state_at: &'a dyn Fn(u64) -> Option<Point>,
     pub cluster_id: ClusterId,
@@ -120,7 +126,11 @@ impl Observation<'_> {
     // ---- Comparing states ----
 
     fn relation(&self, stored: State) -> Relation {
-        if stored.position > self.facts.applied {
+        let mut reached = self.reached.max(self.facts.applied);
+        if failpoint::mutant!("backupOwnUploadLooksForeign") {
+            reached = self.facts.applied;
+        }
+        if stored.position > reached {
             return Relation::OtherLog;
         }
         let Some(point) = (self.state_at)(stored.position) else { return Relation::Unknown };
@@ -235,10 +245,14 @@ impl Observation<'_> {
         Timeline { is_legacy: false, number: term.term.0, cluster_id, hash: term.hash, fork }
     }
 
-    /// Returns a timeline for `term` that a member with another state does not choose.
+    /// Returns a timeline for `term` that a member with another state does not choose. It sorts
+    /// after the term's other timelines, so that it can link to them.
     fn new_fork(&self, term: &TermSpan) -> Timeline {
         let Point { position, revision, digest, .. } = self.latest;
-        self.timeline(term, (self.secret.data(revision, digest ^ position) as u32).max(1))
+        let step = self.secret.data(revision, digest ^ position) as u32 % FORK_STEP_MAX + 1;
+
+        let last = self.timelines_of(term).map(|timeline| timeline.fork).max();
+        self.timeline(term, last.unwrap_or(0).saturating_add(step))
     }
 
     // ---- Links ----
@@ -254,12 +268,12 @@ impl Observation<'_> {
             }
         };
 
-        // A link to a later timeline usually brings the earlier ones with it.
-        let mut others: Vec<(bool, Reverse<Timeline>)> = Vec::new();
-        for other in self.inventory.catalogs.keys().copied().filter(|other| *other != timeline) {
-            others.push((graph.is_dropped(&graph.links.log(other)), Reverse(other)));
-        }
-        others.sort();
+        // A link to a later timeline usually brings the earlier ones with it. The first object of a
+        // timeline that has only a link may be on its way.
+        let linked = graph.links.iter().map(|link| link.to);
+        let known = self.inventory.catalogs.keys().copied().chain(linked);
+        let rank = |other| (graph.is_dropped(&graph.links.log(other)), Reverse(other));
+        let others: BTreeSet<_> = known.filter(|other| *other != timeline).map(rank).collect();
 
         for (is_dropped, Reverse(other)) in others {
             let Some(link) = self.link(graph, other, timeline) else { continue };
@@ -364,7 +378,11 @@ impl Observation<'_> {
             stored.is_some_and(|own| last.end.has_data(own.check())) && last.key_id == self.key_id
         };
 
+        let has_twin = graph.roles.iter().any(|(leaf, role)| {
+            *role == Role::Superseded && !graph.is_within(*leaf, &past) && has_own_data(*leaf)
+        });
         let standing = match others[..] {
+            [] if has_twin => Standing::Shared,
             [] => Standing::Sole,
             [other] if own.is_empty() && has_own_data(other) => Standing::Shared,
             _ => Standing::Conflict(others.clone()),

@@ -780,6 +780,7 @@ impl Uploader {
 
         let could_upload_before = self.destination(now).is_some() && self.chain_reaches_buffer();
         let resized = self.stored.complete(&mut listing);
+        self.doubt_strangers(&listing.inventory);
         self.update_descent(now, &listing);
         self.update_stored(&listing, resized);
 
@@ -803,6 +804,10 @@ impl Uploader {
         }
         self.schedule_listing(now, listing.started);
         self.keep_outline(listing.inventory);
+
+        if listing.confirmation.point.term < self.term {
+            self.relist();
+        }
     }
 
     fn keep_outline(&mut self, mut inventory: Inventory) {
@@ -836,6 +841,26 @@ impl Uploader {
         }
     }
 
+    /// Stops counting on the states that somebody else has added to this leader's timeline, if it
+    /// has already dropped the deltas to compare them with. A clone of its machine may be running.
+    fn doubt_strangers(&mut self, inventory: &Inventory) {
+        let catalog = self.descent.timeline.and_then(|own| inventory.catalogs.get(&own));
+        if failpoint::mutant!("backupStrangerTrusted") {
+            return;
+        }
+        if !self.is_leader || !self.is_listed {
+            return;
+        }
+
+        let is_uploading = self.schedule.running.contains(&TaskKind::Snapshot);
+        let objects = catalog.into_iter().flat_map(|catalog| &catalog.objects);
+        let incomparable = objects.filter(|object| {
+            let may_be_own = object.is_snapshot() && is_uploading || object.kind == Kind::Mark;
+            object.end.position < self.buffer.start() && !may_be_own
+        });
+        self.stored.doubt_unknown(incomparable.map(|object| object.end));
+    }
+
     /// Takes the objects of this member's log from `listing`, and drops the deltas that they cover.
     fn update_stored(&mut self, listing: &Listing, resized: Vec<Object>) {
         self.secret = listing.secret;
@@ -856,6 +881,7 @@ impl Uploader {
             inventory: &listing.inventory,
             facts: &listing.facts,
             latest: listing.confirmation.point,
+            reached: self.buffer.end(),
             state_at: &|position| self.buffer.point(position),
             cluster_id: self.config.cluster_id,
             secret: listing.secret,

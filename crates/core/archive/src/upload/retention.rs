@@ -53,14 +53,15 @@ pub struct Expired {
 
 impl Retention {
     /// Returns the snapshots that can be the oldest one to be kept, oldest first. There are none
-    /// unless `timeline` is the only tip.
+    /// unless `timeline` is the only tip. A new cluster must outlive its own retention period before
+    /// it deletes anything, because it may be a rehearsal with another period than production's.
     pub fn boundaries(&self, graph: &Graph<'_>, timeline: Timeline) -> Vec<Object> {
         if graph.roles.get(&timeline) != Some(&Role::Current) {
             return Vec::new();
         }
 
-        let past = graph.links.past(timeline).catalog(graph.inventory);
-        let mut snapshots: Vec<Object> = past.snapshots().filter(|s| self.is_older(s)).collect();
+        let own = graph.catalog(timeline);
+        let mut snapshots: Vec<Object> = own.snapshots().filter(|s| self.is_older(s)).collect();
         snapshots.sort_by_key(|snapshot| snapshot.uptime_ms);
         snapshots
     }

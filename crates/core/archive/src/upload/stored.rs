@@ -12,12 +12,14 @@ pub(super) struct Stored {
     catalog: Catalog,
     /// The newest object that a restore with the uploader's keys reaches.
     restorable: Option<Object>,
-    /// The position of the newest listed object, which may be unusable.
+    /// The position of the newest stored object, which may be unusable.
     listed_end: u64,
     /// Objects uploaded since the running listing began, which it may have missed.
     unlisted: Vec<Object>,
     /// Listed objects that are known to be damaged.
     damaged: BTreeSet<Object>,
+    /// The positions, from the newest snapshot on, of states that may be another cluster's.
+    doubted: BTreeSet<u64>,
 }
 
 impl Stored {
@@ -81,7 +83,17 @@ impl Stored {
         self.damaged.remove(&object);
         self.unlisted.push(object);
         self.catalog.objects.insert(object);
+        self.listed_end = self.listed_end.max(object.end.position);
+
+        self.catalog.truncate_at_fork();
         self.update_restorable();
+    }
+
+    /// Makes [`Stored::replace`] treat the unknown ones among the listed `states` as forks.
+    pub fn doubt_unknown(&mut self, states: impl Iterator<Item = State>) {
+        let known: BTreeSet<State> = self.catalog.objects.iter().map(|object| object.end).collect();
+        let unknown = states.filter(|state| !known.contains(state));
+        self.doubted.extend(unknown.map(|state| state.position));
     }
 
     /// Stops counting on `object`. Returns whether the latest state depended on it.
@@ -134,6 +146,11 @@ impl Stored {
 
         // A restore refuses to pass a fork, so only a later snapshot makes the backup usable again.
         catalog.truncate_at_fork();
+        let newest = catalog.snapshots().next_back().map_or(0, |snapshot| snapshot.end.position);
+        self.doubted = self.doubted.split_off(&newest);
+        if let Some(doubted) = self.doubted.first() {
+            catalog.objects.retain(|object| object.end.position < *doubted);
+        }
 
         self.damaged.retain(|object| catalog.objects.contains(object));
         catalog.objects.retain(|object| {
