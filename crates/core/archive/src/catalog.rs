@@ -214,8 +214,17 @@ impl Catalog {
     /// Returns the plan that gets closest to `position` from below, or `None` if all snapshots are
     /// newer.
     pub fn plan(&self, position: u64) -> Option<Plan> {
-        let snapshot = self.snapshots().rfind(|snapshot| snapshot.end.position <= position)?;
+        let mut earlier = self.snapshots().rev().filter(|s| s.end.position <= position);
+        let plan = self.plan_from(earlier.next()?, position);
 
+        // During an upgrade, release 0.1.0 may have uploaded changes after a newer snapshot.
+        let reaches = |plan: &Plan| plan.last().end.position >= position;
+        let legacy = earlier.find(|snapshot| snapshot.timeline.is_legacy && !reaches(&plan));
+        let fallback = legacy.map(|snapshot| self.plan_from(snapshot, position)).filter(reaches);
+        Some(fallback.unwrap_or(plan))
+    }
+
+    fn plan_from(&self, snapshot: Object, position: u64) -> Plan {
         let mut plan = Plan { snapshot, changes: Vec::new() };
         for file in self.chain_from(&snapshot) {
             if plan.last().end.position >= position {
@@ -223,7 +232,7 @@ impl Catalog {
             }
             plan.changes.push(file);
         }
-        Some(plan)
+        plan
     }
 
     /// Returns the plan for the newest restorable state.

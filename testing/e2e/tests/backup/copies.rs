@@ -116,6 +116,26 @@ fn cluster_that_was_restored_beside_a_running_one_is_backed_up() {
 }
 
 #[test]
+fn running_cluster_whose_timeline_was_deleted_by_mistake_can_be_promoted() {
+    let fixture = Fixture::local();
+    fixture.start_and_write("stray", &[]).stop();
+    let stray = fixture.current();
+    let production = fixture.member("production").start();
+    fixture.on(&production, "put k production");
+    fixture.expect_conflict(&[&production]);
+    let name = fixture.timeline_with("production");
+
+    fixture.etcdctl(&format!("backup promote $URL {stray}"));
+    expect_log(&production, DROPPED);
+    fixture.etcdctl(&format!("backup delete $URL {name}"));
+
+    wait_until("a new snapshot", || (fixture.roles() == ["current", "retired"]).then_some(()));
+    fixture.etcdctl(&format!("backup promote $URL {name}"));
+    wait_until_healthy(&fixture, &production);
+    assert_eq!(fixture.restored_value(""), "production");
+}
+
+#[test]
 fn member_does_not_start_empty_after_a_killed_restore() {
     let fixture = Fixture::local();
     fs::create_dir_all(fixture.dir.join("data/restore.tmp")).unwrap();

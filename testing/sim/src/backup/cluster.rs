@@ -230,6 +230,10 @@ impl Cluster {
         self.replica.applied.revision()
     }
 
+    pub fn digest(&self) -> u64 {
+        self.replica.applied.point().digest
+    }
+
     /// Returns the state at `position`, or the first one if that is before the cluster's start.
     pub fn state_at(&self, position: u64) -> StateId {
         let state = self.states.range(..=position).next_back().or(self.states.first_key_value());

@@ -2,12 +2,10 @@
 
 use super::keys::Keys;
 use super::world::World;
-use api::pb::leasepb::Lease;
 use archive::restore::Target;
 use archive::{Kind, Object, Parent, Record, Secret, format, names};
-use prost::Message as _;
 use std::collections::BTreeSet;
-use store::capture::{Delta, Point, Write};
+use store::capture::{Delta, Point};
 
 const HOUR_MS: i64 = 3_600_000;
 const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
@@ -379,15 +377,11 @@ impl World {
 
     /// Writes a change file that follows `tip` and is sealed with `forged_keys`. Returns its path.
     fn write_forged_change(&self, tip: Object, forged_keys: Keys) -> Result<String, String> {
-        let base = tip.end.point();
-        let end = Point { position: base.position + 1, fingerprint: 1, digest: 1, ..base };
-        let lease = Lease { id: 99, ttl: 99, remaining_ttl: 0 };
-        let grant = Write {
-            bucket: "lease",
-            key: lease.id.to_be_bytes().to_vec().into(),
-            value: Some(lease.encode_to_vec().into()),
-        };
-        let forged = Delta { point: end, writes: vec![grant] };
+        // It changes no data, so that the digest cannot give it away.
+        let digest = self.production.as_ref().expect("production is running").digest();
+        let base = Point { digest, ..tip.end.point() };
+        let end = Point { position: base.position + 1, fingerprint: 1, ..base };
+        let forged = Delta { point: end, writes: Vec::new() };
 
         let object = Object {
             end: Secret::PUBLIC.name(end),
@@ -400,7 +394,7 @@ impl World {
         let path = names::object(&object);
         let mut contents = Vec::new();
         let sealed =
-            format::seal(&mut contents, &object, 1, &forged_keys.for_writing(), &mut |out| {
+            format::seal(&mut contents, &object, digest, &forged_keys.for_writing(), &mut |out| {
                 format::write_changes(base, [(&forged, tip.time)].into_iter(), out, &|_| ())
             });
         sealed.map_err(|e| e.to_string())?;

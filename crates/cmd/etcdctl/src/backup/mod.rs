@@ -136,7 +136,8 @@ fn parse_target(text: &str) -> Result<Target, Error> {
             let ago_ms = nanoseconds.unsigned_abs() / 1_000_000;
             Ok(Target::Time(backup::unix_ms().saturating_sub(ago_ms)))
         }
-        _ => names::parse_target(text),
+        _ => names::parse_target(text)
+            .map_err(|error| Error::Config(format!("{error}, or a duration such as 5m or 24h"))),
     }
 }
 

@@ -46,7 +46,7 @@ impl Backup {
     ) -> Error {
         let message = self.with_ranges(&self.cannot_use(entry), candidates, request);
         match entry {
-            (_, Invalid::Keys(_)) => Error::Config(message),
+            (_, Invalid::Keys(_)) => Error::Config(format!("{message} with the given keys")),
             (_, Invalid::Contents(_)) => Error::Unrestorable(message),
         }
     }

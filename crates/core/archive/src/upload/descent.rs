@@ -343,8 +343,15 @@ impl Observation<'_> {
             return span_of(timeline, terms).map(|span| span.last.0);
         }
 
-        let last_shared = self.objects(timeline).rfind(|object| is_in_log(object.end, terms))?;
-        Some(last_shared.end.position)
+        let mut last_shared = None;
+        let mut is_shared = false;
+        for Object { end, .. } in self.objects(timeline) {
+            is_shared = is_in_log(*end, terms, is_shared);
+            if is_shared {
+                last_shared = Some(end.position);
+            }
+        }
+        last_shared
     }
 
     /// Returns the last position at which this member has been in a state of `from`.
@@ -365,7 +372,13 @@ impl Observation<'_> {
     /// announce that it is running.
     fn standing(&self, graph: &Graph<'_>, timeline: Timeline, links: &Links) -> (Standing, bool) {
         let log = links.log(timeline);
-        if graph.is_dropped(&log) {
+
+        // If its objects were deleted, a dropped cluster uploads again, so that it can be promoted.
+        let is_listed = graph
+            .roles
+            .iter()
+            .any(|(leaf, role)| *role == Role::Retired && graph.is_within(*leaf, &log));
+        if graph.is_dropped(&log) && is_listed {
             return (Standing::Dropped, false);
         }
 
@@ -397,6 +410,7 @@ impl Observation<'_> {
         });
         let is_known_to = |other: &Timeline| graph.is_live_beside(&log, &graph.links.past(*other));
         let is_overlooked = match standing {
+            _ if graph.is_dropped(&log) => false,
             Standing::Conflict(_) => own.is_empty() || !others.iter().all(is_known_to),
             _ => own.contains(&timeline) && graph.has_pending_restore(timeline),
         };
@@ -416,16 +430,20 @@ fn span_of(timeline: Timeline, terms: &[TermSpan]) -> Option<TermSpan> {
 }
 
 /// Returns whether a state that release 0.1.0 has named is in the log that has these `terms`.
-fn is_in_log(state: State, terms: &[TermSpan]) -> bool {
+/// `follows_log` is whether the object before it is.
+fn is_in_log(state: State, terms: &[TermSpan], follows_log: bool) -> bool {
     let Stamp::Legacy { term_hash, .. } = state.stamp else { return false };
     let Some(index) = terms.iter().position(|span| span.term == state.term) else { return false };
     let span = terms[index];
 
-    // The first entry of a term can have the hash of the last earlier term with a request.
+    // The first entry of a term can have no hash, or that of the last earlier term with a request.
     let earlier = terms[..index].iter().rfind(|earlier| earlier.hash != 0);
     let is_first = state.position == span.first.0;
+    if term_hash == 0 {
+        return is_first && follows_log;
+    }
     let has_hash =
         term_hash == span.hash || is_first && earlier.is_some_and(|e| e.hash == term_hash);
 
-    term_hash != 0 && has_hash && (span.first.0..=span.last.0).contains(&state.position)
+    has_hash && (span.first.0..=span.last.0).contains(&state.position)
 }

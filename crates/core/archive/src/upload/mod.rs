@@ -841,8 +841,8 @@ impl Uploader {
         }
     }
 
-    /// Stops counting on the states that somebody else has added to this leader's timeline, if it
-    /// has already dropped the deltas to compare them with. A clone of its machine may be running.
+    /// Stops counting on the states that another process has added to this leader's timeline, if
+    /// it has dropped the deltas to compare them with. A clone of its machine may be running.
     fn doubt_strangers(&mut self, inventory: &Inventory) {
         let catalog = self.descent.timeline.and_then(|own| inventory.catalogs.get(&own));
         if failpoint::mutant!("backupStrangerTrusted") {
@@ -927,8 +927,11 @@ impl Uploader {
         }
 
         let graph = Graph::new(inventory);
-        let newest_snapshot = |tip| graph.catalog(tip).snapshots().next_back();
-        if graph.tips().into_iter().filter_map(newest_snapshot).any(|s| s.is_encrypted) {
+        let last_upload = |tip| {
+            let objects = graph.catalog(tip).objects.into_iter();
+            objects.filter(|object| object.kind != Kind::Mark).max_by_key(|object| object.uptime_ms)
+        };
+        if graph.tips().into_iter().filter_map(last_upload).any(|object| object.is_encrypted) {
             return Err(Error::Config(
                 "the backup is encrypted, but this member has no --backup-recipients; set them, or \
                  set --backup-recipients=none to stop encrypting"

@@ -53,8 +53,8 @@ pub struct Expired {
 
 impl Retention {
     /// Returns the snapshots that can be the oldest one to be kept, oldest first. There are none
-    /// unless `timeline` is the only tip. A new cluster must outlive its own retention period before
-    /// it deletes anything, because it may be a rehearsal with another period than production's.
+    /// unless `timeline` is the only tip. A new cluster must outlive its own retention period
+    /// before it deletes anything, because it may be a rehearsal with a shorter one.
     pub fn boundaries(&self, graph: &Graph<'_>, timeline: Timeline) -> Vec<Object> {
         if graph.roles.get(&timeline) != Some(&Role::Current) {
             return Vec::new();

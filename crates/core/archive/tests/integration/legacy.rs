@@ -2,11 +2,16 @@
 
 use super::restore::choose;
 use super::{CLUSTER_ID, inventory, snapshot, store};
-use api::{ClusterId, Lineage};
+use api::{ClusterId, Lineage, LogIndex, Term};
 use archive::Role::{Current, Retired, Rival, Superseded};
 use archive::legacy::{BARRIER, Record as Old};
 use archive::restore::Target;
-use archive::{Graph, Object, Record, Role, Stamp, State, Timeline, names};
+use archive::upload::{Facts, Observation, Standing};
+use archive::{
+    Catalog, Graph, Kind, Object, Parent, Record, Role, Secret, Stamp, State, Timeline, names,
+};
+use member::TermSpan;
+use store::capture::Point;
 
 fn timeline(number: u64) -> Timeline {
     Timeline { is_legacy: true, ..super::timeline(number) }
@@ -96,4 +101,53 @@ fn latest_is_refused_while_a_cluster_that_has_undone_changes_is_pending() {
         assert_eq!(choose(&store, Target::Latest, "").is_err(), is_refused, "{records:?}");
         assert_eq!(choose(&store, Target::Latest, &names::timeline(timeline(1))).unwrap(), 10);
     }
+}
+
+/// A leader that hands over can upload the empty first entry of the next term, without a hash.
+#[test]
+fn upgraded_leader_links_to_a_last_upload_without_a_term_hash() {
+    let at = |position, term, term_hash| {
+        let object = object(1, position);
+        let stamp = Stamp::Legacy { term_hash, fingerprint: 1 };
+        Object { end: State { term: Term(term), stamp, ..object.end }, ..object }
+    };
+    let span = |term, first, last| TermSpan {
+        term: Term(term),
+        hash: term as u32,
+        first: LogIndex(first),
+        last: LogIndex(last),
+    };
+    let facts =
+        Facts { applied: 30, terms: vec![span(2, 1, 20), span(3, 21, 30)], ..Facts::default() };
+
+    for (objects, is_linked) in [
+        ([at(20, 2, 2), at(21, 3, 0)], true),
+        ([at(20, 2, 9), at(21, 3, 0)], false),
+        ([at(20, 2, 2), at(22, 3, 0)], false),
+    ] {
+        let observation = Observation {
+            inventory: &inventory(&objects, &[]),
+            facts: &facts,
+            latest: Point { position: 30, term: Term(3), ..Point::default() },
+            reached: 30,
+            state_at: &|_| None,
+            cluster_id: CLUSTER_ID,
+            secret: Secret::PUBLIC,
+            key_id: 0,
+            previous: None,
+            is_leader: true,
+            has_awaited_verdict: false,
+        };
+        assert_eq!(observation.decide().standing == Standing::Sole, is_linked, "{objects:?}");
+    }
+}
+
+#[test]
+fn old_changes_after_a_newer_snapshot_are_restored_from_an_old_one() {
+    let old = object(1, 10);
+    let changes = Object { kind: Kind::Changes(Parent::of(old.end)), ..object(1, 30) };
+    let catalog = Catalog { objects: [old, snapshot(super::timeline(2), 20), changes].into() };
+
+    assert_eq!(catalog.plan(25).unwrap().objects(), [old, changes]);
+    assert_eq!(catalog.plan(20).unwrap().snapshot.end.position, 20);
 }
