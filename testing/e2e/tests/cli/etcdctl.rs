@@ -89,9 +89,14 @@ impl Comparison {
     fn compare_on_one_server(&mut self, line: &str) {
         let endpoint = self.ours.server.client_address();
         let arguments = split_args(&format!("--endpoints={endpoint} {line}"));
-        let [go_result, ours] = [&self.go, &self.ours].map(|fixture| {
-            let output = run_tool(&fixture.program, fixture.dir.path(), &[], &arguments, b"");
-            ToolOutput { err: mask_output(&output.err, &[]), ..output }
+
+        // A flush changes the sizes that the server reports.
+        let (go_result, ours) = crate::tools::wait_until("a stable state", || {
+            let [before, ours, after] = [&self.go, &self.ours, &self.go].map(|fixture| {
+                let output = run_tool(&fixture.program, fixture.dir.path(), &[], &arguments, b"");
+                ToolOutput { err: mask_output(&output.err, &[]), ..output }
+            });
+            (before == after).then_some((after, ours))
         });
         assert_eq!(go_result, ours, "etcdctl {line}");
         self.equal += 1;
