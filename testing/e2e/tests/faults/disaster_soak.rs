@@ -85,6 +85,8 @@ impl Soak {
                 "--scrub-interval=1s",
                 "--snapshot-count=200",
                 "--snapshot-catchup-entries=50",
+                // A recent flush would make up for what a power cut takes from the WAL.
+                "--backend-batch-interval=5s",
                 "--backup-interval=500ms",
                 &format!("--backup-url={backup_url}"),
             ]);
