@@ -16,12 +16,11 @@ const REVISIONS_PER_MS: i64 = 20;
 ///
 /// It is a billion more than any related cluster can have reached by now. The old cluster may have
 /// kept running after its backup stopped, and an earlier restore may have left no trace in the
-/// store, so the time since each timeline's end counts too. A wrong clock can use up only a
-/// sixteenth of the revisions that are left below [`REVISION_LIMIT`], which covers ten years.
+/// store, so the time since each upload counts too. A wrong clock can use up only a sixteenth of
+/// the revisions that are left below [`REVISION_LIMIT`], which covers ten years.
 pub fn revision_after_restore(now_ms: u64, inventory: &Inventory, timeline: Timeline) -> Revision {
-    // Each timeline is last known from its newest object, or from its claim in release 0.1.0.
-    let tips = inventory.catalogs.values().filter_map(Catalog::tip);
-    let tips = tips.map(|tip| (tip.timeline, tip.end.revision, tip.time.latest_ms));
+    // All objects count, so that a later upload cannot lower the result between two restores.
+    let uploads = inventory.objects().map(|o| (o.timeline, o.end.revision, o.time.latest_ms));
     let claims = legacy::records(inventory).filter_map(|record| match record {
         legacy::Record::Claim { timeline, state, time_ms, .. } => {
             Some((timeline, state.revision, time_ms))
@@ -35,7 +34,7 @@ pub fn revision_after_restore(now_ms: u64, inventory: &Inventory, timeline: Time
     let max_plausible = own_revision.saturating_add(REVISION_LIMIT.0 / 4);
 
     let mut highest = 0;
-    for (other, revision, time_ms) in tips.chain(claims) {
+    for (other, revision, time_ms) in uploads.chain(claims) {
         if other.is_related_to(timeline.cluster_id) && revision.0 <= max_plausible {
             let elapsed_ms = now_ms.saturating_sub(time_ms);
             highest = highest.max(extrapolate(revision, elapsed_ms));

@@ -143,6 +143,17 @@ fn later_restore_of_the_same_backup_gets_a_higher_revision() {
 }
 
 #[test]
+fn upload_between_two_restores_does_not_lower_the_revision() {
+    let first = snapshot(timeline(1), 10);
+    let later = Object { time: archive::TimeRange { earliest_ms: 5000, latest_ms: 5000 }, ..first };
+    let after = |now_ms, objects: &[Object]| {
+        revision_after_restore(now_ms, &inventory(objects, &[]), timeline(1))
+    };
+
+    assert!(after(5001, &[first, later]) > after(5000, &[first]));
+}
+
+#[test]
 fn revisions_keep_14_digits_through_repeated_restores_and_wrong_clocks() {
     let mut last = snapshot(timeline(1), 10);
 
