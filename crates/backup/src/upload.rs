@@ -154,7 +154,6 @@ impl Service {
     pub fn close(self) {
         drop(self.inputs);
         let _ = self.thread.join();
-        self.shared.repository.cancel();
     }
 }
 
@@ -206,6 +205,11 @@ impl Driver {
                 host.notify(notice);
             }
         }
+
+        // A task keeps the database open, and so locked for a member that starts in this process.
+        shared.repository.cancel();
+        drop(sender);
+        while results.recv_timeout(DRAIN_TIMEOUT).is_ok() {}
     }
 
     /// Returns whether the thread must keep running. Once the service is stopping, it has until
@@ -226,7 +230,10 @@ impl Driver {
         let spawned = spawn("backup-task", move || {
             let Shared { repository, keys, host } = &*shared;
             let worker = Worker { store: repository, source: &**host, keys };
-            let _ = results.send((kind, worker.run(task)));
+            let result = worker.run(task);
+
+            drop(shared);
+            let _ = results.send((kind, result));
         });
         if let Err(e) = spawned {
             self.uploader.complete(self.shared.host.now(), kind, Err(e));

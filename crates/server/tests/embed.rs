@@ -233,11 +233,13 @@ fn failed_member_does_not_flush_its_backup() {
 
         let entries = |path: std::path::PathBuf| path.read_dir().into_iter().flatten().flatten();
 
-        // One change file follows the snapshot at once, unless that has all changes. The next one
-        // waits for the interval.
+        // A change file can follow the record that follows the first snapshot. The next one waits
+        // for the interval.
         let client = server.client();
-        while entries(dir.path().join("snapshots")).count() == 0 {
-            client.put("k", "v").await?;
+        let has =
+            |entry: &std::fs::DirEntry, text| entry.file_name().to_string_lossy().contains(text);
+        while !entries(dir.path().join("control")).any(|record| has(&record, "_promoted_")) {
+            client.get("k").await?;
         }
 
         std::fs::rename(server.data_dir().join("member/snap"), server.data_dir().join("moved"))?;
@@ -245,7 +247,8 @@ fn failed_member_does_not_flush_its_backup() {
         server.stopped().await;
 
         let timelines = entries(dir.path().join("changes"));
-        assert!(timelines.flat_map(|timeline| entries(timeline.path())).count() <= 1);
+        let files = timelines.flat_map(|timeline| entries(timeline.path()));
+        assert!(files.filter(|file| !has(file, "-rev1-")).count() <= 1);
         Ok(())
     });
 }

@@ -222,7 +222,7 @@ impl Source for LocalMember {
         let deadline = Instant::now() + WAIT;
 
         // The core thread publishes the status less often than the state.
-        while Instant::now() < deadline {
+        while Instant::now() < deadline && self.shared.lifecycle.phase() < Phase::Closing {
             let status = self.shared.peer_status.lock().clone();
             if status.applied.index >= applied.index() {
                 return Facts::of(&status, &applied);
