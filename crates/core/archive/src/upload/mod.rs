@@ -305,9 +305,13 @@ impl Uploader {
 
     /// Returns whether a member that has stopped leading has anything left that it can upload.
     pub fn is_draining(&self) -> bool {
-        let has_changes = self.buffer.start() < self.fill_until;
-        let has_mark = self.is_mark_due || self.schedule.running.contains(&TaskKind::Mark);
-        self.writable().is_some() && (has_changes && self.continues_store() || has_mark)
+        let running = &self.schedule.running;
+        let has_work = if self.buffer.start() < self.fill_until {
+            self.continues_store() || running.contains(&TaskKind::Snapshot)
+        } else {
+            self.is_mark_due && self.descent.records.is_empty()
+        };
+        self.writable().is_some() && (has_work || running.contains(&TaskKind::Mark))
     }
 
     /// Returns the notices since the last call.
