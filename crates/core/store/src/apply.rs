@@ -5,14 +5,14 @@ use crate::applied::{Lease, check_txn_range, compare_all, load_at, range};
 use crate::auth::{AccessType, AuthInfo};
 use crate::backend::Record;
 use crate::counts::Kind;
-use crate::index::{Rev, Span};
+use crate::index::{Replaced, Rev, Span};
 use crate::members::{ChangeContext, Downgrade, Member};
 use crate::response_limit::{self, ResponseSize};
 use crate::spans::{End, Spans};
 use crate::store::Store;
 use crate::tree::Tree;
 use crate::values::{EntryValues, PreparedValues};
-use crate::{Error, Event, Prev, StoredValue, entry, schema, validate};
+use crate::{Error, Event, Prev, entry, schema, validate};
 use api::pb::mvccpb::KeyValue;
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::{ConfChange, ConfChangeKind, Entry};
@@ -1028,11 +1028,11 @@ impl TxnPath {
 }
 
 /// Returns the `prev_kv` for a watch event, given the key's value at the previous main revision.
-fn prev_of(replaced: Option<StoredValue>) -> Prev {
+fn prev_of(replaced: Replaced) -> Prev {
     if failpoint::mutant!("prevValueStale") {
         return Prev::None;
     }
-    replaced.map_or(Prev::None, Prev::Stored)
+    replaced.previous.map_or(Prev::None, Prev::Stored)
 }
 
 impl WriteTxn<'_> {
@@ -1082,10 +1082,9 @@ impl WriteTxn<'_> {
             ..KeyValue::default()
         };
 
-        self.store.retire_value(key);
-
         // The index fills in `create_revision` and `version`, so it must be updated first.
         let replaced = self.store.state.keys.put(key, rev, &mut kv);
+        self.store.retire_value(replaced);
         if kv.version == 1 {
             self.store.live_keys.add(key);
         }
@@ -1130,8 +1129,8 @@ impl WriteTxn<'_> {
 
         let old = if prev_kv && self.fits_in_response(key) { self.current(key)? } else { None };
         let rev = self.next_rev();
-        self.store.retire_value(key);
         let replaced = self.store.state.keys.tombstone(key, rev);
+        self.store.retire_value(replaced);
         self.store.live_keys.remove(key);
 
         let kv = KeyValue { key: key.clone(), mod_revision: self.main.0, ..KeyValue::default() };

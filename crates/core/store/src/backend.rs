@@ -53,12 +53,21 @@ impl Record {
 
     /// Returns the record's value in the `key` bucket.
     pub fn encode(&self) -> Bytes {
-        let RecordInfo { rev, tombstone, .. } = self.info;
-        let kv = self.kv();
-        let encoded = if tombstone { encode_tombstone(kv) } else { kv.encode_to_vec() };
+        let RecordInfo { rev, tombstone, len, .. } = self.info;
+        let mut encoded = Vec::with_capacity(len as usize);
+        self.encode_into(&mut encoded);
 
         debug_assert_eq!(self.info, RecordInfo::of(rev, tombstone, &encoded));
         encoded.into()
+    }
+
+    /// Appends the result of [`Record::encode`] to `out`.
+    pub fn encode_into(&self, out: &mut impl bytes::BufMut) {
+        if self.info.tombstone {
+            out.put_slice(&encode_tombstone(self.kv()));
+        } else {
+            self.kv().encode_raw(out);
+        }
     }
 }
 

@@ -5,10 +5,12 @@
 //! the configuration that restores it.
 
 use crate::backend::Record;
-use crate::index::Rev;
 use crate::{Applied, Store, schema};
 use api::{Revision, Term};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+
+/// Number of deltas and of writes for which a store keeps room.
+const KEPT_CAPACITY: usize = 1024;
 
 /// A point in the history of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,9 +67,13 @@ impl Write {
         is_included.then_some(Write { bucket, key, value })
     }
 
-    pub(crate) fn record(rev: Rev, tombstone: bool, value: Bytes) -> Write {
-        let key = schema::revision_key(rev, tombstone).into();
-        Write { bucket: schema::KEY, key, value: Some(value) }
+    /// Encodes `record` into the spare capacity of `buffer`, which must be empty.
+    fn record(record: &Record, buffer: &mut BytesMut) -> Write {
+        schema::put_revision_key(record.info.rev, record.info.tombstone, buffer);
+        let key = buffer.split().freeze();
+
+        record.encode_into(buffer);
+        Write { bucket: schema::KEY, key, value: Some(buffer.split().freeze()) }
     }
 
     /// Returns the size of the key and the value, in bytes.
@@ -120,56 +126,60 @@ pub struct Delta {
     pub writes: Vec<Write>,
 }
 
-/// Deltas whose key-value pairs are not encoded yet, so that apply does not have to copy them.
+/// A write whose key-value pair is not encoded yet, so that apply does not have to copy it.
+#[derive(Debug)]
+pub(crate) enum PendingWrite {
+    Record(Record),
+    Metadata(Write),
+}
+
+/// The deltas of consecutive entries, before their encoding.
 #[derive(Debug, Default)]
 pub struct PendingDeltas {
-    deltas: Vec<Delta>,
-    /// The contents of the writes to the `key` bucket, in order. `deltas` has only placeholders.
-    records: Vec<Record>,
+    /// The point of each delta, and the index in `writes` at which it ends.
+    ends: Vec<(Point, usize)>,
+    /// In a store, the writes after the last end belong to the next entry.
+    pub(crate) writes: Vec<PendingWrite>,
 }
 
 impl PendingDeltas {
     /// Returns whether no entry was applied.
     pub fn is_empty(&self) -> bool {
-        self.deltas.is_empty()
+        self.ends.is_empty()
     }
 
     /// Returns whether any delta is for a later position than `point`.
     pub fn extends_past(&self, point: Point) -> bool {
-        self.deltas.last().is_some_and(|last| last.point.position > point.position)
+        self.ends.last().is_some_and(|(last, _)| last.position > point.position)
     }
 
     /// Returns the writes to all buckets other than `key`, in order.
     pub fn into_metadata_writes(self) -> Vec<Write> {
-        let writes = self.deltas.into_iter().flat_map(|delta| delta.writes);
-        writes.filter(|write| write.bucket != schema::KEY).collect()
+        let metadata = self.writes.into_iter().filter_map(|write| match write {
+            PendingWrite::Metadata(write) => Some(write),
+            PendingWrite::Record(_) => None,
+        });
+        metadata.collect()
     }
 
-    /// Returns the complete deltas. This copies all values.
-    pub fn encode(mut self) -> Vec<Delta> {
-        let writes = self.deltas.iter_mut().flat_map(|delta| &mut delta.writes);
-        let placeholders = writes.filter(|write| write.bucket == schema::KEY);
+    /// Returns the complete deltas. This copies all values, into one allocation.
+    pub fn encode(self) -> Vec<Delta> {
+        let sizes = self.writes.iter().map(|write| match write {
+            PendingWrite::Record(record) => record.info.size(),
+            PendingWrite::Metadata(_) => 0,
+        });
+        let mut buffer = BytesMut::with_capacity(sizes.sum());
 
-        for (write, record) in placeholders.zip(self.records) {
-            *write = Write::record(record.info.rev, record.info.tombstone, record.encode());
-        }
-        self.deltas
-    }
-}
-
-/// The deltas of the applied entries, and the writes of the entry that is being applied.
-#[derive(Debug, Default)]
-pub(crate) struct Capture {
-    applied: PendingDeltas,
-    pub writes: Vec<Write>,
-    /// The contents of the placeholders in `writes`.
-    records: Vec<Record>,
-}
-
-impl Capture {
-    pub fn add_record(&mut self, record: &Record) {
-        self.writes.push(Write { bucket: schema::KEY, key: Bytes::new(), value: None });
-        self.records.push(record.clone());
+        let mut writes = self.writes.into_iter().map(|write| match write {
+            PendingWrite::Record(record) => Write::record(&record, &mut buffer),
+            PendingWrite::Metadata(write) => write,
+        });
+        let mut start = 0;
+        let deltas = self.ends.into_iter().map(|(point, end)| {
+            let count = end - std::mem::replace(&mut start, end);
+            Delta { point, writes: writes.by_ref().take(count).collect() }
+        });
+        deltas.collect()
     }
 }
 
@@ -192,25 +202,22 @@ impl Store {
         }
 
         if let Some(capture) = &mut self.capture {
-            // Draining sizes the delta exactly, and keeps the buffer for the next entry.
-            let mut writes = Vec::with_capacity(capture.writes.len());
-            writes.append(&mut capture.writes);
-            capture.writes.shrink_to(1024);
-
-            capture.applied.records.append(&mut capture.records);
-            capture.records.shrink_to(1024);
-
-            capture.applied.deltas.push(Delta { point: self.state.point(), writes });
+            capture.ends.push((self.state.point(), capture.writes.len()));
         }
     }
 
     /// Returns one delta for each entry applied since the previous call, if
     /// [`crate::Options::capture_writes`] is set.
     pub fn take_deltas(&mut self) -> PendingDeltas {
-        match &mut self.capture {
-            Some(capture) => std::mem::take(&mut capture.applied),
-            None => PendingDeltas::default(),
-        }
+        let Some(capture) = &mut self.capture else { return PendingDeltas::default() };
+        let end = capture.ends.last().map_or(0, |(_, end)| *end);
+
+        // Draining sizes the result exactly, and keeps the buffers for the next entries.
+        let ends = capture.ends.drain(..).collect();
+        let writes = capture.writes.drain(..end).collect();
+        capture.ends.shrink_to(KEPT_CAPACITY);
+        capture.writes.shrink_to(KEPT_CAPACITY);
+        PendingDeltas { ends, writes }
     }
 }
 

@@ -9,7 +9,7 @@
 
 use crate::Store;
 use crate::digest::{SetHash, mix};
-use crate::index::Rev;
+use crate::index::{Replaced, Rev};
 use crate::records::RecordInfo;
 use api::LeaseId;
 
@@ -50,16 +50,11 @@ impl Store {
         self.update_data_digest();
     }
 
-    /// Takes the current value of `key` out of the data digest, because it is about to change.
-    pub(crate) fn retire_value(&mut self, key: &[u8]) {
-        if self.capture.is_none() {
-            return;
-        }
-        let Some(history) = self.state.keys.get(key).filter(|h| h.last.version != 0) else {
-            return;
-        };
-
-        if let Some(record) = self.record_info(history.last.rev) {
+    /// Takes the value that a write has replaced out of the data digest.
+    pub(crate) fn retire_value(&mut self, replaced: Replaced) {
+        if self.capture.is_some()
+            && let Some(record) = replaced.current.and_then(|value| self.record_info(value.rev))
+        {
             self.live.toggle_record(&record);
         }
     }

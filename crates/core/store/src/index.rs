@@ -62,6 +62,14 @@ impl Item {
     }
 }
 
+/// The values that a key had before a write. They differ if a transaction writes the key twice.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Replaced {
+    pub current: Option<StoredValue>,
+    /// The value at the previous main revision.
+    pub previous: Option<StoredValue>,
+}
+
 /// An ordered map from each key to its revision history.
 #[derive(Clone, Debug, Default)]
 pub struct KeyIndex {
@@ -164,9 +172,8 @@ impl KeyIndex {
         self.tree.get(key)
     }
 
-    /// Records a put, and sets the create revision and version of `kv`. Returns the key's value at
-    /// the previous main revision, if it had one.
-    pub fn put(&mut self, key: &[u8], rev: Rev, kv: &mut KeyValue) -> Option<StoredValue> {
+    /// Records a put, and sets the create revision and version of `kv`.
+    pub fn put(&mut self, key: &[u8], rev: Rev, kv: &mut KeyValue) -> Replaced {
         self.tree.update(key, |slot| {
             if slot.is_none() {
                 self.key_bytes += key.len();
@@ -184,8 +191,8 @@ impl KeyIndex {
         })
     }
 
-    /// Records a deletion. Returns the key's value at the previous main revision, if it had one.
-    pub fn tombstone(&mut self, key: &[u8], rev: Rev) -> Option<StoredValue> {
+    /// Records a deletion.
+    pub fn tombstone(&mut self, key: &[u8], rev: Rev) -> Replaced {
         self.tree.update(key, |slot| {
             if slot.is_none() {
                 self.key_bytes += key.len();
@@ -417,18 +424,21 @@ impl RevSet {
     }
 }
 
-/// Adds the revision of a new write, which must be the key's latest. Returns the key's value at the
-/// previous main revision.
-fn append(slot: &mut Option<KeyHistory>, item: Item) -> Option<StoredValue> {
+/// Adds the revision of a new write, which must be the key's latest.
+fn append(slot: &mut Option<KeyHistory>, item: Item) -> Replaced {
     if let Some(KeyHistory { last, .. }) = slot {
         assert!(item.rev > last.rev, "{item:?} does not follow the key's latest {last:?}");
     }
 
-    let previous = slot.as_ref().and_then(|history| history.at(item.rev.main - 1));
-    extend(slot, item);
+    let value =
+        |Item { rev, size, version, .. }| (version > 0).then_some(StoredValue { rev, size });
+    let replaced = slot.as_ref().map(|history| Replaced {
+        current: value(history.last),
+        previous: history.at(item.rev.main - 1).and_then(value),
+    });
 
-    let Item { rev, size, version, .. } = previous?;
-    (version > 0).then_some(StoredValue { rev, size })
+    extend(slot, item);
+    replaced.unwrap_or_default()
 }
 
 fn extend(slot: &mut Option<KeyHistory>, item: Item) {

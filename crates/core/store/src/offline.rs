@@ -194,7 +194,9 @@ pub fn copy_prefixes(
         }
 
         let marker = KeyValue { key: key.into(), ..KeyValue::default() };
-        let tombstone = Write::record(Rev { main, sub: 0 }, true, marker.encode_to_vec().into());
+        let key = schema::revision_key(Rev { main, sub: 0 }, true).into();
+        let tombstone =
+            Write { bucket: schema::KEY, key, value: Some(marker.encode_to_vec().into()) };
 
         let mut tx = to.begin()?;
         tombstone.apply(&mut tx)?;

@@ -44,8 +44,12 @@ impl RecordInfo {
 
     /// Returns the CRC-32C of the data whose CRC is `crc`, followed by this record's key and value.
     pub fn extend_crc(&self, crc: u32) -> u32 {
-        let key_len = 17 + u32::from(self.tombstone);
-        shift_crc(crc, key_len + self.len) ^ self.crc
+        shift_crc(crc, self.size() as u32) ^ self.crc
+    }
+
+    /// Returns the length of the record's key and value, in bytes.
+    pub fn size(&self) -> usize {
+        17 + usize::from(self.tombstone) + self.len as usize
     }
 
     /// Appends the packed form. `previous` is the main revision of the preceding record, or 0.
@@ -57,6 +61,7 @@ impl RecordInfo {
     }
 
     /// Reads what [`RecordInfo::pack`] wrote. Returns `None` at the end of `bytes`.
+    #[inline]
     pub fn unpack(previous: Revision, bytes: &mut &[u8]) -> Option<RecordInfo> {
         if bytes.is_empty() {
             return None;

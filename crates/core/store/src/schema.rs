@@ -37,13 +37,18 @@ pub const DOWNGRADE: &[u8] = b"downgrade";
 /// Encodes a revision as `main u64 BE | '_' | sub u64 BE`, followed by `t` for a tombstone.
 pub fn revision_key(rev: Rev, tombstone: bool) -> Vec<u8> {
     let mut key = Vec::with_capacity(18);
-    key.extend_from_slice(&rev.main.0.to_be_bytes());
-    key.push(b'_');
-    key.extend_from_slice(&rev.sub.to_be_bytes());
-    if tombstone {
-        key.push(b't');
-    }
+    put_revision_key(rev, tombstone, &mut key);
     key
+}
+
+/// Appends the [`revision_key`] to `out`.
+pub(crate) fn put_revision_key(rev: Rev, tombstone: bool, out: &mut impl bytes::BufMut) {
+    out.put_i64(rev.main.0);
+    out.put_u8(b'_');
+    out.put_i64(rev.sub);
+    if tombstone {
+        out.put_u8(b't');
+    }
 }
 
 /// Parses a key of the `key` bucket into its revision and tombstone flag.

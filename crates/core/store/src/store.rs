@@ -8,7 +8,7 @@
 
 use crate::applied::Applied;
 use crate::backend::{Backend, Layer, Record};
-use crate::capture::{Capture, Point, Write};
+use crate::capture::{PendingDeltas, PendingWrite, Point, Write};
 use crate::checkpoint::{self, Changes, CheckpointOptions, Checkpointer};
 use crate::compaction::{Compaction, Sweep, SweepLimit, SweepResult};
 use crate::counts::Counts;
@@ -123,7 +123,7 @@ pub struct Store {
     pub(crate) disk: SharedDisk,
     pub(crate) path: PathBuf,
     pub(crate) changes: Vec<Change>,
-    pub(crate) capture: Option<Capture>,
+    pub(crate) capture: Option<PendingDeltas>,
     /// Whether a client on this member is waiting for the response to the current entry.
     pub(crate) is_awaited: bool,
     /// The values of the current entry.
@@ -289,7 +289,7 @@ impl Store {
             contents: SetHash::default(),
             live: SetHash::default(),
             live_keys: Default::default(),
-            capture: options.capture_writes.then(Capture::default),
+            capture: options.capture_writes.then(PendingDeltas::default),
             checkpointer: SharedCheckpointer::default(),
             options,
             db,
@@ -661,7 +661,8 @@ impl Store {
         self.dirty_bytes += key.len() + value.as_ref().map_or(0, Bytes::len) + 64;
         let key = Bytes::copy_from_slice(key);
         if let Some(capture) = &mut self.capture {
-            capture.writes.extend(Write::new(bucket, key.clone(), value.clone()));
+            let write = Write::new(bucket, key.clone(), value.clone());
+            capture.writes.extend(write.map(PendingWrite::Metadata));
         }
 
         self.state.backend.active.set(bucket, key, value);
@@ -672,7 +673,7 @@ impl Store {
         self.state.memory_counts.records += 1;
         self.contents.toggle_record(&record.info);
         if let Some(capture) = &mut self.capture {
-            capture.add_record(&record);
+            capture.writes.push(PendingWrite::Record(record.clone()));
             self.live.toggle_record(&record.info);
         }
 
