@@ -5,18 +5,19 @@
 
 use std::path::{Path, PathBuf};
 
-/// The only profile that need not exist.
-pub const DEFAULT: &str = "default";
+/// The profile to use if none is named. Only then may it be missing.
+const DEFAULT: &str = "default";
 
 /// The names, in lower case, and the values of a profile's settings.
 type Settings = Vec<(String, String)>;
 
-/// Returns the settings of `profile` in `file`, or else in the default file under `home`.
+/// Returns the settings of the profile `named` in `file`, or else in the default file under `home`.
 ///
 /// # Errors
 /// The file is unreadable or invalid, or lacks the profile or its keys. No message
 /// quotes its contents.
-pub fn load(file: Option<PathBuf>, home: &Path, profile: &str) -> Result<Settings, String> {
+pub fn load(file: Option<PathBuf>, home: &Path, named: Option<&str>) -> Result<Settings, String> {
+    let profile = named.unwrap_or(DEFAULT);
     let is_default_file = file.is_none();
     let path = file.unwrap_or_else(|| home.join(".aws/credentials"));
     let failed = |e: String| format!("cannot use the AWS credentials file {}: {e}", path.display());
@@ -30,7 +31,7 @@ pub fn load(file: Option<PathBuf>, home: &Path, profile: &str) -> Result<Setting
 
     let settings = match parse(text, profile).map_err(failed)? {
         Some(settings) => settings,
-        None if profile == DEFAULT => Settings::new(),
+        None if named.is_none() => Settings::new(),
         None => {
             let problem = format!("found no profile [{profile}]; correct or unset AWS_PROFILE");
             return Err(failed(problem));
@@ -38,9 +39,10 @@ pub fn load(file: Option<PathBuf>, home: &Path, profile: &str) -> Result<Setting
     };
 
     let has = |prefix: &str| settings.iter().any(|(key, _)| key.starts_with(prefix));
-    let names_identity =
-        profile != DEFAULT || ["role_arn", "credential_", "sso_"].map(has).contains(&true);
-    if names_identity && !has("aws_access_key_id") {
+    let names_identity = named.is_some()
+        || ["aws_access_key_id", "role_arn", "credential_", "sso_"].map(has).contains(&true);
+    let has_key = settings.iter().any(|(key, id)| key == "aws_access_key_id" && !id.is_empty());
+    if names_identity && !has_key {
         return Err(failed(format!(
             "the profile [{profile}] has no aws_access_key_id, and its other sources of credentials \
              are not supported; to use the machine's role, unset AWS_PROFILE and set \
@@ -93,7 +95,7 @@ fn without_comment(line: &str) -> &str {
 mod tests {
     use super::*;
 
-    fn load_bytes(bytes: &[u8], profile: &str) -> Result<Settings, String> {
+    fn load_bytes(bytes: &[u8], profile: Option<&str>) -> Result<Settings, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, bytes).unwrap();
         load(Some(file.path().into()), Path::new("/unused"), profile)
@@ -109,21 +111,23 @@ mod tests {
         ] {
             let expected = vec![("aws_access_key_id".to_owned(), "a#b=".to_owned())];
             let text = text.replace("key", "aws_access_key_id").replace("KEY", "AWS_ACCESS_KEY_ID");
-            assert_eq!(load_bytes(text.as_bytes(), "prod"), Ok(expected), "{text:?}");
+            assert_eq!(load_bytes(text.as_bytes(), Some("prod")), Ok(expected), "{text:?}");
         }
     }
 
     #[test]
     fn mistakes_are_errors_that_quote_no_secret() {
         for (bytes, profile, cause) in [
-            (&b"[prod]\nkey=secret"[..], "prdo", "found no profile [prdo]"),
-            (b"[prod]\nregion=secret", "prod", "has no aws_access_key_id"),
-            (b"[default]\nrole_arn=secret", DEFAULT, "has no aws_access_key_id"),
-            (b"# caf\xe9\n[default]\nkey=secret", DEFAULT, "save it as UTF-8"),
-            (b"[\0d\0", DEFAULT, "save it as UTF-8"),
-            (b"[default\nkey=secret", DEFAULT, "line 1 "),
-            (b"key=secret", DEFAULT, "line 1 "),
-            (b"[default]\nkey secret", DEFAULT, "line 2 "),
+            (&b"[prod]\nkey=secret"[..], Some("prdo"), "found no profile [prdo]"),
+            (b"[prod]\nregion=secret", Some("prod"), "has no aws_access_key_id"),
+            (b"[default]\nregion=secret", Some(DEFAULT), "has no aws_access_key_id"),
+            (b"[default]\naws_access_key_id=", None, "has no aws_access_key_id"),
+            (b"[default]\nrole_arn=secret", None, "has no aws_access_key_id"),
+            (b"# caf\xe9\n[default]\nkey=secret", None, "save it as UTF-8"),
+            (b"[\0d\0", None, "save it as UTF-8"),
+            (b"[default\nkey=secret", None, "line 1 "),
+            (b"key=secret", None, "line 1 "),
+            (b"[default]\nkey secret", None, "line 2 "),
         ] {
             let error = load_bytes(bytes, profile).unwrap_err();
             assert!(error.contains(cause) && !error.contains("secret"), "{error}");
@@ -135,13 +139,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let home = dir.path();
 
-        assert_eq!(load(None, home, DEFAULT), Ok(Vec::new()));
-        assert_eq!(load_bytes(b"[prod]\nkey=secret", DEFAULT), Ok(Vec::new()));
+        assert_eq!(load(None, home, None), Ok(Vec::new()));
+        assert_eq!(load_bytes(b"[prod]\nkey=secret", None), Ok(Vec::new()));
 
-        assert!(load(None, home, "prod").is_err());
-        assert!(load(Some(home.join("missing")), home, DEFAULT).is_err());
+        assert!(load(None, home, Some("prod")).is_err());
+        assert!(load(Some(home.join("missing")), home, None).is_err());
 
         std::fs::create_dir_all(home.join(".aws/credentials")).unwrap();
-        assert!(load(None, home, DEFAULT).is_err(), "the default file is unreadable");
+        assert!(load(None, home, None).is_err(), "the default file is unreadable");
     }
 }

@@ -119,10 +119,10 @@ fn with_aws_profile(mut builder: AmazonS3Builder) -> object_store::Result<Amazon
 
     let variable = |name| var_os(name).filter(|value| !value.is_empty());
     let file = variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from);
-    let profile = variable("AWS_PROFILE").unwrap_or_else(|| aws_profile::DEFAULT.into());
+    let profile = variable("AWS_PROFILE").map(|name| name.to_string_lossy().into_owned());
     let home = std::env::home_dir().unwrap_or_else(|| "/".into());
 
-    let settings = aws_profile::load(file, &home, &profile.to_string_lossy())
+    let settings = aws_profile::load(file, &home, profile.as_deref())
         .map_err(|e| object_store::Error::Generic { store: "S3", source: e.into() })?;
     for (key, value) in settings {
         if let Ok(key) = key.parse::<AmazonS3ConfigKey>()
