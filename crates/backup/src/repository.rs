@@ -4,10 +4,11 @@ use crate::{Volume, local, provider};
 use archive::{Contents, Error, ObjectStore};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
+use object_store::{GetOptions, GetResultPayload, ObjectStoreExt as _};
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -428,6 +429,39 @@ impl Write for Upload<'_> {
     }
 }
 
+/// Downloads `range` of an object. Resumes after each failure that follows some progress, because
+/// `object_store` stops retrying a fixed time after the request began.
+async fn download_part(
+    client: Client,
+    path: Path,
+    range: Range<u64>,
+) -> object_store::Result<Bytes> {
+    let mut received = Vec::new();
+
+    loop {
+        let before = received.len();
+        let rest = range.start + before as u64..range.end;
+        let response = client.get_opts(&path, GetOptions::new().with_range(Some(rest))).await?;
+        let GetResultPayload::Stream(mut chunks) = response.payload else {
+            return response.bytes().await;
+        };
+
+        let mut result = Ok(());
+        while result.is_ok()
+            && let Some(chunk) = chunks.next().await
+        {
+            result = chunk.map(|chunk| received.extend_from_slice(&chunk));
+        }
+
+        let is_complete = received.len() as u64 == range.end - range.start;
+        match result {
+            Err(_) if received.len() > before && !is_complete => {}
+            Err(error) if !is_complete => return Err(error),
+            _ => return Ok(received.into()),
+        }
+    }
+}
+
 /// Reads objects one after the other, and requests the next parts ahead of time.
 struct Download<'a> {
     repository: &'a Repository,
@@ -456,7 +490,7 @@ impl Download<'_> {
             let client = self.repository.client();
             let path = self.repository.path(path);
             let range = self.offset..self.offset + len;
-            let request = async move { client.get_range(&path, range).await };
+            let request = download_part(client, path, range);
 
             self.requests.push_back((len, self.repository.runtime().spawn(request)));
             self.offset += len;
@@ -500,6 +534,46 @@ mod tests {
     use archive::names;
 
     const MARK: &str = "control/1-mark";
+
+    #[tokio::test]
+    async fn download_resumes_for_as_long_as_it_makes_progress() {
+        use std::io::BufRead as _;
+
+        // The server ends each connection after one byte, and sends none from offset 6 on.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let lines = io::BufReader::new(&stream).lines().map_while(Result::ok);
+                let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+                let range =
+                    head.iter().find_map(|line| line.strip_prefix("range: bytes=")).unwrap();
+                let (first, last) = range.split_once('-').unwrap();
+                let [first, last] = [first, last].map(|n| n.parse::<u8>().unwrap());
+
+                let body = if first < 6 { first.to_string() } else { String::new() };
+                let response = format!(
+                    "HTTP/1.1 206 OK\r\nconnection: close\r\ncontent-range: bytes {range}/9\r\n\
+                     content-length: {}\r\n\r\n{body}",
+                    last + 1 - first
+                );
+                stream.write_all(response.as_bytes()).unwrap();
+            }
+        });
+
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+        let builder = object_store::aws::AmazonS3Builder::new()
+            .with_http_connector(crate::http::Connector)
+            .with_endpoint(endpoint)
+            .with_allow_http(true)
+            .with_bucket_name("bucket")
+            .with_access_key_id("dummy")
+            .with_secret_access_key("dummy");
+        let client: Client = Arc::new(builder.build().unwrap());
+
+        assert_eq!(download_part(client.clone(), "a".into(), 1..6).await.unwrap(), "12345");
+        assert!(download_part(client, "a".into(), 1..9).await.is_err());
+    }
 
     #[test]
     fn unmounted_volume_fails_until_it_returns() {
