@@ -532,6 +532,9 @@ mod tests {
             (&["/"], "open sink \"/\": open /: is a directory"),
         ] {
             assert_eq!(error(outputs).as_deref(), Some(text), "{outputs:?}");
+
+            let outputs = outputs.iter().map(|&output| output.to_owned()).collect();
+            assert_eq!(check(&Settings { outputs, ..Settings::default() }), Err(text.to_owned()));
         }
 
         assert_eq!(error(&["nodir/x", "/dev/null"]), None, "/dev/null silences all");

@@ -81,7 +81,7 @@ pub fn check_append_access(path: &Path) -> io::Result<()> {
     }
 
     match check_write_access(path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+        Err(e) if e.kind() == io::ErrorKind::NotFound && path.file_name().is_some() => {
             check_write_access(&path.with_file_name("."))
         }
         result => result,
