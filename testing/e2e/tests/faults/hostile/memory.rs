@@ -15,11 +15,11 @@ use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use prost::Message;
 use std::io::Write as _;
+use std::net::TcpListener;
 
 const GZIP: (&str, &str) = ("grpc-encoding", "gzip");
 /// An auth token in etcd's simple format (`prefix.index`) whose raft index is far in the future.
-/// The member holds requests that carry it while waiting to apply that index, which keeps them in
-/// memory.
+/// A member without a quorum cannot find that out, and so holds the requests that carry it.
 const FUTURE_TOKEN: (&str, &str) = ("token", "x.999999999");
 
 pub(super) fn gzip(plain: &[u8]) -> Vec<u8> {
@@ -28,7 +28,8 @@ pub(super) fn gzip(plain: &[u8]) -> Vec<u8> {
     encoder.finish().expect("writing to memory succeeds")
 }
 
-async fn start_with_auth(dir: &TempDir) -> Server {
+/// Starts a member with authentication, and adds a second one that never responds.
+async fn start_with_auth_and_no_quorum(dir: &TempDir) -> (Server, TcpListener) {
     let server = limited(dir).with_flags(&["--bcrypt-cost=4"]).start();
     let client = Wire::connect(&server.client_url()).await;
     let user = pb::AuthUserAddRequest {
@@ -44,7 +45,19 @@ async fn start_with_auth(dir: &TempDir) -> Server {
     ] {
         client.bytes(path, request.into(), &[]).await.expect(path);
     }
-    server
+
+    let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
+    let login = client.bytes("/etcdserverpb.Auth/Authenticate", login.encode_to_vec().into(), &[]);
+    let token = pb::AuthenticateResponse::decode(login.await.unwrap()).unwrap().token;
+
+    let peer = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", peer.local_addr().unwrap());
+    let add = pb::MemberAddRequest { peer_ur_ls: vec![url], ..Default::default() }.encode_to_vec();
+    client
+        .bytes("/etcdserverpb.Cluster/MemberAdd", add.into(), &[("token", &token)])
+        .await
+        .unwrap();
+    (server, peer)
 }
 
 fn assert_within_budget(server: &Server) {
@@ -56,7 +69,7 @@ fn assert_within_budget(server: &Server) {
 async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("large-token");
-    let server = start_with_auth(&dir).await;
+    let (server, _peer) = start_with_auth_and_no_quorum(&dir).await;
     let before = server.memory_peak_kib();
     let client = Wire::connect(&server.client_url()).await;
 
@@ -73,8 +86,9 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
 
     for (position, mut stream) in streams.into_iter().enumerate() {
         if let Err(status) = stream.next::<pb::LeaseKeepAliveResponse>().await {
-            // A keepalive's own deadline closely follows the end of that wait, and may fire first.
-            let is_late = position > 0 && status.message() == "etcdserver: request timed out";
+            // A keepalive's own deadline or the loss of the leader may end that wait first.
+            let endings = ["etcdserver: request timed out", "etcdserver: no leader"];
+            let is_late = position > 0 && endings.contains(&status.message());
             assert!(is_late || status.message() == "etcdserver: invalid auth token", "{status}");
         }
     }
@@ -89,7 +103,7 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
 async fn canceled_transactions_release_their_memory() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("decoded-txns");
-    let server = start_with_auth(&dir).await;
+    let (server, _peer) = start_with_auth_and_no_quorum(&dir).await;
     let txn = gzip(&b"\x12\x00".repeat(1_000_000));
     let mut connection = RawConnection::open(&server.client_address());
     let mut is_refused = false;
