@@ -79,17 +79,19 @@ impl Soak {
         let disks = (1..=3).map(mount).collect::<Option<_>>()?;
 
         let (server_flags, tls_flags) = issue_certificates(dir.path());
-        let launches = plan_with(&vec![oxetcd_binary(); 3], dir.path(), |_, launch| {
+        let launches = plan_with(&vec![oxetcd_binary(); 3], dir.path(), |n, launch| {
             let mut launch = launch.with_tls(true, true).with_flags(&[
                 "--autopilot",
                 "--scrub-interval=1s",
                 "--snapshot-count=200",
                 "--snapshot-catchup-entries=50",
-                // A recent flush would make up for what a power cut takes from the WAL.
-                "--backend-batch-interval=5s",
                 "--backup-interval=500ms",
                 &format!("--backup-url={backup_url}"),
             ]);
+            // A recent flush makes up for what a power cut takes from the WAL, and so hides a bug.
+            if mutant.is_some() || n % 2 == 0 {
+                launch = launch.with_flags(&["--backend-batch-interval=5s"]);
+            }
             launch.data_dir.push("data");
             launch.flags.extend(server_flags.clone());
             launch.env.extend(mutant.map(|name| ("OXETCD_MUTANT".into(), name.into())));
