@@ -70,6 +70,8 @@ pub struct Command {
     /// Whether the command exists only in oxetcd. Such a command cannot be abbreviated, so that it
     /// never makes an abbreviation of a Go command ambiguous.
     pub is_extension: bool,
+    /// The exit code for a command line that cannot be parsed.
+    pub usage_exit: u8,
     /// The command's handler. If `None`, the command prints its help.
     pub run: Option<Run>,
 }
@@ -94,6 +96,7 @@ impl Command {
         has_binary_args: false,
         hidden: false,
         is_extension: false,
+        usage_exit: 1,
         run: None,
     };
 
@@ -471,7 +474,7 @@ fn usage_error(program: &Program, path: &[&'static Command], text: &str) -> u8 {
             suggest::hint_flag(path, &flag);
         }
     }
-    1
+    path.last().map_or(1, |command| command.usage_exit)
 }
 
 /// Prints a command's help to stdout and returns the exit code.

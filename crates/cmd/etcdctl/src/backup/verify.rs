@@ -31,6 +31,7 @@ pub const COMMAND: Command = Command {
         ),
     ],
     exact_args: Some(1),
+    usage_exit: NOT_EXAMINED,
     run: Some(run),
     ..Command::EMPTY
 };
@@ -43,11 +44,12 @@ fn exit(error: Error) -> Exit {
 }
 
 fn run(call: &mut Call) -> Result<(), Exit> {
-    crate::globals::apply_environment(call)?;
-    let is_json = super::is_json(call)?;
+    let not_examined = |exit| Exit { code: NOT_EXAMINED, ..exit };
+    crate::globals::apply_environment(call).map_err(not_examined)?;
+    let is_json = super::is_json(call).map_err(not_examined)?;
     let max_age_ns = u64::try_from(call.parsed.nanoseconds("max-age"))
-        .map_err(|_| Exit::arguments("--max-age must not be negative"))?;
-    let steps = Steps::cancelable()?;
+        .map_err(|_| Exit::with(NOT_EXAMINED, "--max-age must not be negative"))?;
+    let steps = Steps::cancelable().map_err(not_examined)?;
 
     let selection = Selection::from_flags(call, &steps, false).map_err(exit)?;
     check_age(&selection.choice, Duration::from_nanos(max_age_ns))?;
