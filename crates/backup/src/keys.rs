@@ -8,6 +8,9 @@ use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
+/// The path that turns the authentication of an existing backup off.
+const NO_FILE: &str = "none";
+
 /// Returns the keys of an uploader. `recipients` are public keys as printed by `age-keygen`, with
 /// or without `-pq`. Both arguments may be empty.
 ///
@@ -54,7 +57,7 @@ fn load_auth_keys(
     path: &str,
     parse: fn(&str) -> Result<AuthKeys, AuthKeysError>,
 ) -> Result<AuthKeys, Error> {
-    if path.is_empty() {
+    if path.is_empty() || path == NO_FILE {
         return Ok(AuthKeys::default());
     }
 

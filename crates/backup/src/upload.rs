@@ -30,6 +30,7 @@ pub struct Settings {
     pub buffer_bytes: u64,
     pub keys: WriteKeys,
     pub may_follow_encrypted: bool,
+    pub may_follow_signed: bool,
 }
 
 impl Settings {
@@ -127,6 +128,7 @@ impl Service {
             nonce: crate::random()? as u32,
             key_id: settings.keys.id(),
             may_follow_encrypted: settings.may_follow_encrypted,
+            may_follow_signed: settings.may_follow_signed,
             interval_ms: millis(settings.interval),
             snapshot_interval_ms: millis(settings.snapshot_interval),
             check_interval_ms: millis(settings.check_interval),

@@ -73,6 +73,12 @@ pub struct Object {
     /// Identifies the keys that the object was encrypted and authenticated with, or 0 for none.
     pub key_id: u32,
     pub is_encrypted: bool,
+    /// Whether the name says that the object is authenticated. No name from release 0.1.0 does.
+    pub is_signed: bool,
+    /// Whether the leader of the timeline's term has uploaded this snapshot or change file.
+    pub is_by_leader: bool,
+    /// Whether this is a snapshot of a cluster that requires its clients to authenticate.
+    pub requires_login: bool,
     /// Stored size in bytes.
     pub size: u64,
 }

@@ -316,8 +316,9 @@ impl<'a> Graph<'a> {
         let mut continuing = self.listed();
         continuing.retain(|timeline| self.is_within(named, &self.links.log(*timeline)));
         match continuing[..] {
+            [] => self.ends.contains_key(&named).then_some(named),
             [only] => Some(only),
-            _ => self.ends.contains_key(&named).then_some(named),
+            _ => None,
         }
     }
 
@@ -347,12 +348,10 @@ impl<'a> Graph<'a> {
         })
     }
 
-    /// Returns a tip whose cluster was restored to one of `points`, and has changed its data since.
-    pub fn changed_since_restore_to(
-        &self,
-        points: RangeInclusive<RestorePoint>,
-    ) -> Option<Timeline> {
-        self.tips().into_iter().find(|tip| {
+    /// Returns the tips whose clusters were restored to one of `points`, and have other data since.
+    pub fn changed_since_restore_to(&self, points: RangeInclusive<RestorePoint>) -> Vec<Timeline> {
+        let mut tips = self.tips();
+        tips.retain(|tip| {
             let past = self.links.past(*tip);
             let mut restores: Vec<Link> = self.links.within(&past).collect();
             restores
@@ -360,7 +359,8 @@ impl<'a> Graph<'a> {
 
             let is_unchanged = restores.iter().any(|link| self.ends[tip].end.has_data(link.data));
             !restores.is_empty() && !is_unchanged
-        })
+        });
+        tips
     }
 
     /// Returns the records that make `kept` the only tip.

@@ -140,14 +140,16 @@ pub fn object(object: &Object) -> String {
     let latest = compact_time(object.time.latest_ms);
 
     let kind = match object.kind {
+        Kind::Snapshot if object.requires_login => "login.db.zst".to_owned(),
         Kind::Snapshot => "full.db.zst".to_owned(),
         Kind::Changes(parent) => format!("from{}.{:016x}.pb.zst", parent.position, parent.check),
         Kind::Mark => "mark".to_owned(),
     };
     let age = if object.is_encrypted { ".age" } else { "" };
 
-    let Object { uptime_ms, key_id, .. } = object;
-    format!("{directory}/{owner}{end}-{earliest}-{latest}-up{uptime_ms}-{key_id:08x}-{kind}{age}")
+    let uptime = format!("up{}{}", object.uptime_ms, if object.is_by_leader { "l" } else { "" });
+    let keys = format!("{:08x}{}", object.key_id, if object.is_signed { "s" } else { "" });
+    format!("{directory}/{owner}{end}-{earliest}-{latest}-{uptime}-{keys}-{kind}{age}")
 }
 
 /// Parses the result of [`object`], for an object that has `size` bytes.
@@ -158,12 +160,13 @@ pub fn parse_object(path: &str, size: u64) -> Option<Object> {
     let end = parse_stamp(&mut fields, timeline.is_legacy)?;
     let earliest_ms = parse_time(fields.next()?)?;
     let latest_ms = parse_time(fields.next()?)?;
-    let uptime_ms = fields.next()?.strip_prefix("up")?.parse().ok()?;
-    let key_id = parse_hex(fields.next()?)?;
+    let uptime = fields.next()?.strip_prefix("up")?;
+    let keys = fields.next()?;
 
     let mut parts = fields.next()?.split('.');
-    let kind = match parts.next()? {
-        "full" => Kind::Snapshot,
+    let kind_name = parts.next()?;
+    let kind = match kind_name {
+        "full" | "login" => Kind::Snapshot,
         "mark" => Kind::Mark,
         from => Kind::Changes(Parent {
             position: from.strip_prefix("from")?.parse().ok()?,
@@ -171,9 +174,19 @@ pub fn parse_object(path: &str, size: u64) -> Option<Object> {
         }),
     };
 
-    let time = TimeRange { earliest_ms, latest_ms };
-    let is_encrypted = path.ends_with(".age");
-    let parsed = Object { end, timeline, time, kind, uptime_ms, key_id, is_encrypted, size };
+    let parsed = Object {
+        end,
+        timeline,
+        time: TimeRange { earliest_ms, latest_ms },
+        kind,
+        uptime_ms: uptime.trim_end_matches('l').parse().ok()?,
+        key_id: parse_hex(keys.trim_end_matches('s'))?,
+        is_encrypted: path.ends_with(".age"),
+        is_signed: keys.ends_with('s'),
+        is_by_leader: uptime.ends_with('l'),
+        requires_login: kind_name == "login",
+        size,
+    };
     let is_valid = parsed.start() < Some(end.position) && earliest_ms <= latest_ms;
     (is_valid && object(&parsed) == path).then_some(parsed)
 }

@@ -53,7 +53,7 @@ pub use consensus::peers::PeerMessage;
 
 pub use integrity::evidence::{Agreement, Divergence, Evidence};
 pub use integrity::floor::{Floor, LogEnd};
-pub use integrity::history::{Difference, History, Relation};
+pub use integrity::history::{Difference, History, Relation, TERM_STARTS_MAX};
 pub use integrity::provenance::{Fence, Provenance};
 pub use integrity::reconcile::{DataFiles, Fit};
 pub use integrity::terms::TermSpan;

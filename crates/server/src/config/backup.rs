@@ -23,6 +23,7 @@ impl Config {
             buffer_bytes: self.backup_buffer_bytes,
             keys: backup::keys::for_writing(recipients, &self.backup_auth_key_file)?,
             may_follow_encrypted: !self.backup_recipients.is_empty(),
+            may_follow_signed: !self.backup_auth_key_file.is_empty(),
         };
         settings.validated()
     }

@@ -304,7 +304,7 @@ settings! {
         backup_retention: Duration, "backup-retention", "72h0m0s", "backup-retention", "How long a state remains restorable. 0 deletes nothing. Only in oxetcd.";
         backup_buffer_bytes: Uint, "backup-buffer-bytes", "268435456", "backup-buffer-bytes", "Memory for changes that wait for upload, up to 1/16 of --memory-limit. If it overflows, the backup resumes with a new snapshot. Only in oxetcd.";
         backup_recipients: List, "backup-recipients", "", "backup-recipients", "Comma-separated age public keys to encrypt the backup to, or none to stop encrypting an existing backup. Only in oxetcd.";
-        backup_auth_key_file: Text, "backup-auth-key-file", "", "backup-auth-key-file", "File with a secret that authenticates the backup. With it, --restore-url also rejects objects that no holder of the secret has written. Only in oxetcd.";
+        backup_auth_key_file: Text, "backup-auth-key-file", "", "backup-auth-key-file", "File with a secret that authenticates the backup, or none to stop authenticating an existing backup. With a secret, --restore-url also rejects objects that no holder of the secret has written. Only in oxetcd.";
         restore_url: Text, "restore-url", "", "restore-url", "URL of a backup to restore if neither this member nor a peer has data. Set it on all initial members, and start all of them. Only in oxetcd.";
         restore_to: Text, "restore-to", "latest", "restore-to", "State to restore: latest, a revision, or a time such as 2026-01-31T12:00:00Z. Only in oxetcd.";
         restore_timeline: Text, "restore-timeline", "", "restore-timeline", "Timeline to restore, if --restore-url holds backups of several clusters. Only in oxetcd.";

@@ -1,6 +1,6 @@
 //! The commands of the backup guide, retention, and `snapshot split`.
 
-use super::{Fixture, GUIDE, all_keys, now};
+use super::{Fixture, GUIDE, all_keys, metric, now};
 use crate::tools::{our_etcdctl, our_etcdutl, run_tool, split_args, wait_until};
 use oxetcd_e2e::paths::{Reference, oxetcd_binary, read_source};
 use oxetcd_e2e::process::{Server, run, text};
@@ -104,7 +104,9 @@ fn verify_tells_a_stopped_backup_from_one_that_it_cannot_examine() {
     fixture.etcdctl("backup verify $URL --max-age 1h");
     fixture.assert_fails("backup verify $URL --max-age 1ms", &["exceeds --max-age"]);
     fixture.assert_fails("backup verify $URL --to 1h", &["does not cover 20"]);
-    fixture.assert_exits(2, "backup verify $URL --temp-dir /dev/null", &["/dev/null"]);
+    for flags in ["--temp-dir /dev/null", "--max-age 5", "--max-age=-1s", "-w fields", "--to x"] {
+        fixture.assert_exits(2, &format!("backup verify $URL {flags}"), &["Error: "]);
+    }
 
     let unreadable = fixture.dir.join("store/snapshots/loop");
     std::os::unix::fs::symlink(&unreadable, &unreadable).unwrap();
@@ -146,6 +148,40 @@ fn revision_after_which_authentication_was_enabled_is_refused() {
     let restored = fixture.inspect(&format!("--to {}", advice.split(' ').next().unwrap()));
     let line = format!("--endpoints={} get k", restored.client_url());
     fixture.assert_fails(&line, &["user name is empty"]);
+}
+
+#[test]
+fn revision_before_a_gap_is_refused_only_if_authentication_was_enabled_in_it() {
+    let fixture = Fixture::local();
+    let root = "--user=root:password";
+
+    let start_backed_up = || {
+        let server = fixture.member("data").start();
+        let is_backed_up = || metric(&server, "oxetcd_backup_restorable_revision") > 0.0;
+        wait_until("a restorable backup", || is_backed_up().then_some(()));
+        server
+    };
+
+    // Each round writes one revision with a backup, and two without.
+    for (round, line) in ["user add root:password", "auth enable", "user list"].iter().enumerate() {
+        let login = if round == 2 { root } else { "" };
+        let server = start_backed_up();
+        fixture.on(&server, format!("put k v {login}").trim());
+        server.stop();
+
+        let server = fixture.member("data").with_flags(&["--backup-url="]).start();
+        fixture.on(&server, format!("{line} {login}").trim());
+        let login = if round == 0 { "" } else { root };
+        for _ in 0..2 {
+            fixture.on(&server, format!("put k w {login}").trim());
+        }
+        server.stop();
+    }
+    start_backed_up().stop();
+
+    fixture.etcdctl("backup verify $URL --to 2");
+    fixture.assert_fails("backup verify $URL --to 5", &["authentication", "restore to the time "]);
+    fixture.etcdctl("backup verify $URL --to 8");
 }
 
 #[test]

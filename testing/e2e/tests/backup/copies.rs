@@ -241,7 +241,16 @@ fn last_state_before_a_restore_stays_until_it_is_deleted() {
     assert_eq!(fixture.roles(), ["current", "superseded"]);
     assert_eq!(fixture.restored_value(&format!("--timeline {name}")), "last");
 
-    fixture.etcdctl(&format!("backup delete $URL {name}"));
+    let delete = format!("backup delete $URL {name}");
+    let mut snapshots = fixture.objects("snapshots");
+    snapshots.retain(|path| !path.to_string_lossy().contains(&name));
+    let aside =
+        |path: &std::path::Path| fixture.dir.join(&path.file_name().unwrap().to_string_lossy());
+    snapshots.iter().for_each(|path| std::fs::rename(path, aside(path)).unwrap());
+    fixture.assert_fails(&delete, &["cannot be restored"]);
+    snapshots.iter().for_each(|path| std::fs::rename(aside(path), path).unwrap());
+
+    fixture.etcdctl(&delete);
     assert_eq!(fixture.roles(), ["current"]);
     assert!(!fixture.dir.join("store/changes").join(name).exists());
     assert_eq!(fixture.restored_value(""), "copy");
@@ -260,6 +269,24 @@ fn forgotten_restore_point_does_not_drop_later_writes() {
 
     assert!(failure.log.contains("remove --restore-to"), "{}", failure.log);
     assert_eq!(fixture.restored_value(""), "first");
+}
+
+#[test]
+fn forgotten_timeline_does_not_drop_later_writes_after_its_cluster_has_gone_on() {
+    let fixture = Fixture::local();
+    fixture.start_and_write("old", &[]).stop();
+    let flags = [fixture.restore_flag(), format!("--restore-timeline={}", fixture.current())];
+    let flags = flags.each_ref().map(String::as_str);
+    fixture.start_and_write("first", &flags).stop();
+
+    let old = fixture.member("old").start();
+    fixture.on(&old, "put k later");
+    fixture.expect_conflict(&[&old]);
+    old.stop();
+    fixture.etcdctl(&format!("backup promote $URL {}", fixture.timeline_with("first")));
+
+    let failure = fixture.member("second").with_flags(&flags).try_start().unwrap_err();
+    assert!(failure.log.contains("already restored to a state of"), "{}", failure.log);
 }
 
 #[test]

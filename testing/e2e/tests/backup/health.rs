@@ -11,6 +11,7 @@ use std::fs;
 use std::process::Command;
 
 const NO_ENCRYPTION: &str = "--backup-recipients=none";
+const NO_AUTHENTICATION: &str = "--backup-auth-key-file=none";
 
 impl Fixture {
     /// Creates the age identity file `name`, and returns the flag that encrypts to it.
@@ -43,7 +44,7 @@ fn healthy_backup_needs_only_the_newest_keys() {
         (&[first.as_str()], "--identity-file first.key"),
         (&[second.as_str()], "--identity-file second.key"),
         (&[second.as_str(), auth.as_str()], "--identity-file second.key --auth-key-file auth.key"),
-        (&[NO_ENCRYPTION], ""),
+        (&[NO_ENCRYPTION, NO_AUTHENTICATION], ""),
     ] {
         let server = fixture.member("data").with_flags(flags).start();
         wait_until_healthy(&fixture, &server);
@@ -71,6 +72,34 @@ fn member_without_recipients_uploads_nothing_to_an_encrypted_backup() {
 
     assert_eq!(objects(), before);
     assert_eq!(fixture.json("backup verify $URL --identity-file age.key")["revision"], 1);
+
+    // Only the last upload counts.
+    for recipients in ["--backup-recipients=none", &encryption] {
+        let server = fixture.member("data").with_flags(&[recipients]).start();
+        wait_until_healthy(&fixture, &server);
+        server.stop();
+    }
+    expect_log(&fixture.member("data").start(), "this member has no --backup-recipients");
+}
+
+#[test]
+fn member_without_the_authentication_key_uploads_nothing_to_an_authenticated_backup() {
+    let fixture = Fixture::local();
+    let key = fixture.dir.join("auth.key");
+    fs::write(&key, "secret".repeat(6)).unwrap();
+    let start = |file: &str| {
+        fixture.member("data").with_flags(&[&format!("--backup-auth-key-file={file}")]).start()
+    };
+    wait_until_healthy(&fixture, &start(&key.to_string_lossy()));
+
+    let server = start("");
+    fixture.on(&server, "put k v");
+    expect_log(&server, "this member has no --backup-auth-key-file");
+    server.stop();
+    assert_eq!(fixture.json("backup verify $URL --auth-key-file auth.key")["revision"], 1);
+
+    wait_until_healthy(&fixture, &start("none"));
+    assert_eq!(fixture.json("backup verify $URL --auth-key-file none")["revision"], 2);
 }
 
 #[tokio::test]
@@ -92,8 +121,7 @@ async fn members_share_the_secret_of_an_encrypted_backup() {
     fixture.etcdctl("backup verify $URL --identity-file age.key");
 }
 
-/// With the third member down, nobody can tell which of the two values is right. The leader usually
-/// uploads its snapshot before the first comparison.
+/// With the third member down, nobody can tell which of the two values is right.
 #[tokio::test]
 async fn snapshot_of_a_leader_with_wrong_data_is_dropped_when_it_is_outvoted() {
     let fixture = Fixture::local();
@@ -170,8 +198,8 @@ fn objects_without_the_protection_of_a_given_key_are_refused() {
 
     let both = "--identity-file age.key --auth-key-file auth.key";
     for (forger_flags, keys, reason) in [
-        (&[NO_ENCRYPTION][..], "--identity-file age.key", "it is not encrypted"),
-        (&[encryption.as_str()], both, "it is not authentic"),
+        (&[NO_ENCRYPTION, NO_AUTHENTICATION][..], "--identity-file age.key", "it is not encrypted"),
+        (&[encryption.as_str(), NO_AUTHENTICATION], both, "it is not authentic"),
         (&[encryption.as_str(), other_auth.as_str()], both, "it is not authentic"),
     ] {
         fixture.etcdctl(&format!("backup verify $URL {keys}"));

@@ -168,6 +168,9 @@ fn object(is_encrypted: bool, size: u64) -> Object {
         uptime_ms: 0,
         key_id: is_encrypted.into(),
         is_encrypted,
+        is_signed: false,
+        is_by_leader: false,
+        requires_login: false,
         size,
     }
 }

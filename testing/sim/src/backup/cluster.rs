@@ -168,6 +168,10 @@ impl Cluster {
             let process = self.new_process(rng, secrets.get(member).copied(), self.flags.keys);
             self.processes.push(process);
         }
+
+        // A leader has always applied an entry of its own term.
+        let now = self.now(self.leader);
+        self.processes[self.leader].uploader.record_applied(now, Some(self.term), Vec::new());
     }
 
     /// Restarts one member with the right data and these `keys`.
@@ -198,6 +202,7 @@ impl Cluster {
             nonce: rng.next_u64() as u32,
             key_id: keys.for_writing().id(),
             may_follow_encrypted: keys.encryption != 0,
+            may_follow_signed: keys.is_authenticated,
             ..self.flags.config.clone()
         };
 
@@ -444,7 +449,11 @@ impl Cluster {
         Instant {
             now,
             confirmation: Confirmation { point: replica.applied.point(), at: now },
-            facts: Facts { is_disputed: self.is_disputed, ..facts },
+            facts: Facts {
+                is_disputed: self.is_disputed,
+                has_witnesses: self.processes.len() > 1,
+                ..facts
+            },
             secret,
             peer_secrets,
             database: Cell::new(database),

@@ -227,12 +227,19 @@ impl World {
         production.is_disputed = self.rng.one_in(4);
         Record::SnapshotRequest(0).put(&*self.store).expect("the store is up");
         self.write_every = 10;
-        self.run_up_to(15_000)?;
+        self.run_up_to(30_000)?;
 
         let production = self.production.as_mut().expect("production is running");
+        let has_forked = production.timeline().is_some_and(|timeline| timeline.fork != 0);
         production.is_disputed = false;
         production.elect_member(1);
         production.restart(&mut self.rng, 0, true, self.flags.keys);
+
+        // The next leader may no longer have the deltas that contradict all of a fork.
+        if has_forked {
+            self.has_rivals = true;
+            self.settle()?;
+        }
         self.wait_for_health()?;
         self.is_tainted = false;
         self.wait_until_complete()

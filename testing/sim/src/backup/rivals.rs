@@ -133,7 +133,7 @@ impl World {
     }
 
     /// Lets such a clone upload a state that lies inside one of production's change files. The
-    /// clone is lost before it notices, so no rule can keep its write.
+    /// clone is lost before it notices, so only production can.
     pub(super) fn lost_memory_clone(&mut self) -> Result<(), String> {
         self.wait_until_complete()?;
         let image = self.production().image();

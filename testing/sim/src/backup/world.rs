@@ -80,6 +80,7 @@ impl World {
             nonce: 0,
             key_id: 0,
             may_follow_encrypted: false,
+            may_follow_signed: false,
             interval_ms: 300,
             snapshot_interval_ms: [8000, 20_000, 3_600_000][rng.below(3) as usize],
             check_interval_ms: 10_000,

@@ -15,7 +15,7 @@ use archive::format::{ReadKeys, WriteKeys};
 use archive::restore::{Backup, Observer, Request, Target};
 use archive::upload::{Config, Confirmation, Facts, Notice, Outcome, Standing, Task, TaskKind};
 use archive::upload::{Uploader, Worker};
-use archive::{Error, Now, Period, Secret, SimStore};
+use archive::{Error, Graph, Inventory, Now, Period, Record, Secret, SimStore, names};
 use disk::{SimDisk, SimOptions};
 use member::{Call, Input, Principal};
 use std::cell::Cell;
@@ -46,6 +46,8 @@ pub struct Backups {
     processes: BTreeMap<u64, Process>,
     next_step_ms: u64,
     down_until_ms: u64,
+    /// Whether a leader has forgotten the term of the last upload, and so has become its rival.
+    lacks_proof: bool,
 }
 
 impl Backups {
@@ -56,6 +58,7 @@ impl Backups {
             processes: BTreeMap::new(),
             next_step_ms: 0,
             down_until_ms: 0,
+            lacks_proof: false,
         }
     }
 }
@@ -82,6 +85,7 @@ impl World {
                 nonce: rng.next_u64() as u32,
                 key_id: 0,
                 may_follow_encrypted: false,
+                may_follow_signed: false,
                 interval_ms: 300,
                 snapshot_interval_ms: if rng.one_in(2) { 10_000 } else { u64::MAX },
                 check_interval_ms: 20_000,
@@ -151,6 +155,11 @@ impl World {
 
         for notice in uploader.take_notices() {
             match notice {
+                Notice::Standing(_, Standing::Conflict(rivals))
+                    if rivals.iter().all(|rival| self.has_forgotten(id, rival.number)) =>
+                {
+                    self.backups.lacks_proof = true;
+                }
                 Notice::Outvoted(..) | Notice::Standing(_, Standing::Conflict(_)) => {
                     return Err(format!("{id:x} took its own cluster for another: {notice:?}"));
                 }
@@ -159,6 +168,27 @@ impl World {
         }
 
         Ok(())
+    }
+
+    /// Returns whether member `id` has seen too many elections since `term` to prove that its log
+    /// has that term.
+    fn has_forgotten(&mut self, id: u64, term: u64) -> bool {
+        let status = self.process(id).member.peer_status();
+        let terms = status.provenance.history.terms(status.applied);
+        terms.len() + 1 >= member::TERM_STARTS_MAX && terms[0].term.0 > term
+    }
+
+    /// Does what an operator does about the conflict alert.
+    fn promote_newest_rival(&self) {
+        let store = &*self.backups.store;
+        let Ok(inventory) = Inventory::load(store) else { return };
+        let graph = Graph::new(&inventory);
+
+        if let [_, .., newest] = graph.tips()[..] {
+            for promotion in graph.promote(newest) {
+                store.write(&names::record(&Record::Promotion(promotion)), Some(Vec::new()));
+            }
+        }
     }
 
     /// Runs a task of the uploader on member `id`, and queues the result for its next step.
@@ -281,6 +311,9 @@ impl World {
         let wanted = self.history.last_index();
         let mut reached = Ok(0);
         for _ in 0..CATCH_UP_SECONDS {
+            if self.backups.lacks_proof {
+                self.promote_newest_rival();
+            }
             reached = self.check_restore(Target::Latest)?;
             if reached.as_ref().is_ok_and(|position| *position >= wanted) {
                 return Ok(());

@@ -85,6 +85,7 @@ impl Cluster {
             latest: self.point(applied),
             reached: self.position(),
             state_at: &state_at,
+            is_by_clone: &|_| false,
             cluster_id: self.id,
             secret: Secret::PUBLIC,
             key_id: 0,
@@ -115,6 +116,9 @@ impl Cluster {
             uptime_ms: 0,
             key_id: 0,
             is_encrypted: false,
+            is_signed: false,
+            is_by_leader: false,
+            requires_login: false,
             size: point.digest,
         })
     }

@@ -122,7 +122,8 @@ fn find_timeline(call: &Call, store: &Repository, graph: &Graph<'_>) -> Result<T
     let name = call.arg(1);
     graph.find(&name).ok_or_else(|| {
         Exit::error(format!(
-            "{0} has no timeline {name:?}; for the names, run etcdctl backup list {0}",
+            "{0} has no timeline {name:?}, or several that continue it; for the names, run \
+             etcdctl backup list {0}",
             store.url()
         ))
     })
@@ -196,10 +197,14 @@ fn delete(call: &mut Call) -> Result<(), Exit> {
         )));
     }
 
-    if !graph.tips().into_iter().any(|tip| graph.catalog(tip).newest_plan().is_some()) {
+    let is_complete = |tip: Timeline| {
+        let reached = graph.catalog(tip).newest_plan().map(|plan| plan.last().end.position);
+        reached == graph.end(tip).map(|last| last.end.position)
+    };
+    if !graph.tips().into_iter().any(is_complete) {
         return Err(Exit::error(format!(
-            "the timeline that has replaced {name} has no snapshot; wait until its cluster has \
-             uploaded one"
+            "the timeline that has replaced {name} cannot be restored; wait until its cluster has \
+             uploaded a snapshot"
         )));
     }
 

@@ -90,6 +90,11 @@ impl AuthKeys {
         Ok(auth)
     }
 
+    /// Returns whether there is a key.
+    pub fn can_sign(&self) -> bool {
+        !self.keys.is_empty()
+    }
+
     /// Explains why [`AuthKeys::accepts`] has refused an object.
     pub(super) fn refusal(&self) -> &'static str {
         if self.has_invisible {

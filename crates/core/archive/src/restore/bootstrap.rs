@@ -118,14 +118,25 @@ fn refuse_leftover_flag(backup: &Backup, target: Target, choice: &Choice) -> Res
         earliest.position = earlier.map_or(0, |object| object.end.position + 1);
     }
 
+    // The end of a named timeline moves on while its cluster runs.
+    if target == Target::Latest {
+        earliest.position = 0;
+    }
+
     let graph = Graph::new(&backup.inventory);
-    let Some(tip) = graph.changed_since_restore_to(earliest..=point) else { return Ok(()) };
+    let mut tips = graph.changed_since_restore_to(earliest..=point);
+    tips.retain(|tip| target != Target::Latest || *tip != choice.timeline);
+    let Some(&tip) = tips.first() else { return Ok(()) };
 
     let last = graph.end(tip).expect("a tip has objects");
+    let place = match target {
+        Target::Latest => format!("a state of timeline {}", names::timeline(choice.timeline)),
+        _ => choice.to_string(),
+    };
     Err(Error::Unrestorable(format!(
-        "a cluster was already restored to {choice}, and has uploaded changes up to {} since; \
-         remove --restore-to and --restore-timeline to restore those, or drop them with etcdctl \
-         backup promote {} {}",
+        "a cluster was already restored to {place}, and has uploaded changes up to {} since; \
+         remove --restore-to and --restore-timeline to restore those, use etcdctl backup restore \
+         --data-dir for a rehearsal, or drop them with etcdctl backup promote {} {}",
         names::end_of(&last),
         backup.store.url(),
         names::timeline(choice.timeline),

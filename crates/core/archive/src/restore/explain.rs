@@ -23,8 +23,8 @@ pub fn describe_tip(graph: &Graph<'_>, timeline: Timeline) -> String {
 pub(super) fn auth_would_be_off(revision: Revision, created_ms: u64, enabled_ms: u64) -> Error {
     Error::Unrestorable(format!(
         "authentication was enabled after revision {revision} was created and before any later \
-         one, so this restore would turn it off; restore to the time {} to keep it on, or to {} to \
-         have it off",
+         one in the backup, so this restore would turn it off; restore to the time {} to keep it \
+         on, or to {} to have it off",
         names::time(enabled_ms),
         names::time(created_ms)
     ))

@@ -328,3 +328,15 @@ fn steps_of(payload: &mut dyn BufRead, file: &Object) -> io::Result<Vec<Step>> {
     }
     Ok(steps)
 }
+
+/// Returns the Unix time in milliseconds of a snapshot with authentication that ends a gap, if that
+/// gap begins with the revision of `point`.
+pub(super) fn find_auth_after_gap(catalog: &Catalog, point: Point) -> Option<u64> {
+    let windows = catalog.windows();
+    let mut gaps = windows.windows(2).map(|pair| (pair[0].last.end, pair[1].first));
+
+    let (_, next) = gaps.find(|(end, next)| {
+        end.position >= point.position && end.revision == point.revision && next.requires_login
+    })?;
+    Some(next.time.latest_ms)
+}

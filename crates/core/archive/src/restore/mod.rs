@@ -58,6 +58,14 @@ pub struct Request {
     pub ignores_auth: bool,
 }
 
+impl Request {
+    /// Returns whether to refuse if authentication was enabled between the target and the next
+    /// revision that the backup has.
+    fn must_keep_auth(&self) -> bool {
+        matches!(self.target, Target::Revision(_)) && !self.ignores_auth
+    }
+}
+
 /// Receives the progress of a restore.
 pub trait Observer {
     /// Reports the start of a step that processes about `total` bytes, or an unknown amount if 0.
@@ -252,7 +260,7 @@ impl Backup {
         if !name.is_empty() {
             return Err(self.ambiguous(
                 graph,
-                &format!("has no timeline {name:?}"),
+                &format!("has no timeline {name:?}, or several that continue it"),
                 graph.listed(),
             ));
         }
@@ -302,27 +310,23 @@ impl Backup {
         }
 
         // Succeed only with exactly one state, and no log that leaves a doubt.
-        if first_doubt.is_none() && found.len() > 1 {
+        if first_doubt.is_some() {
+            found.clear();
+        }
+        if found.len() > 1 {
             let timelines = found.iter().map(|found| candidates[found.index].timeline).collect();
             return Err(self.ambiguous(graph, "has this point in several timelines", timelines));
         }
-        if let (None, [Found { index: chosen, point, time_ms }]) = (&first_doubt, &found[..]) {
-            let Candidate { timeline, catalog, .. } = &candidates[*chosen];
-            if matches!(request.target, Target::Revision(_))
-                && !request.ignores_auth
-                && let Some(enabled_ms) = locator.find_auth_enable(catalog, *point)?
+        if let Some(Found { index: chosen, point, time_ms }) = found.pop() {
+            let Candidate { timeline, ref catalog, .. } = candidates[chosen];
+            if request.must_keep_auth()
+                && let Some(enabled_ms) = locator.find_auth_enable(catalog, point)?
             {
-                return Err(explain::auth_would_be_off(point.revision, *time_ms, enabled_ms));
+                return Err(explain::auth_would_be_off(point.revision, time_ms, enabled_ms));
             }
 
-            return Ok(Choice {
-                timeline: *timeline,
-                point: *point,
-                time_ms: *time_ms,
-                candidates,
-                chosen: *chosen,
-                unusable: locator.into_unusable(),
-            });
+            let unusable = locator.into_unusable();
+            return Ok(Choice { timeline, point, time_ms, candidates, chosen, unusable });
         }
 
         // Explain the failure.
@@ -360,7 +364,20 @@ impl Backup {
         {
             let job = replay::Job { plan: &plan, target: choice.point, disk, path: &path };
             match job.run(&*self.store, &request.keys, observer) {
-                Ok(Replayed { has_excess_history, digest }) => {
+                Ok(Replayed { has_excess_history, digest, requires_login }) => {
+                    let Choice { point, time_ms, .. } = choice;
+                    if request.must_keep_auth()
+                        && !requires_login
+                        && let Some(enabled_ms) =
+                            locate::find_auth_after_gap(&candidates[chosen].catalog, point)
+                    {
+                        return Err(explain::auth_would_be_off(
+                            point.revision,
+                            time_ms,
+                            enabled_ms,
+                        ));
+                    }
+
                     return Ok(Restored {
                         disk: disk.clone(),
                         path,

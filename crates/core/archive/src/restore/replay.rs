@@ -35,6 +35,8 @@ pub(super) struct Replayed {
     pub has_excess_history: bool,
     /// See [`Point::digest`].
     pub digest: u64,
+    /// Whether authentication is enabled.
+    pub requires_login: bool,
 }
 
 impl Job<'_> {
@@ -85,13 +87,12 @@ impl Job<'_> {
         drop(db);
 
         observer.begin("verifying the data", 0);
-        let digest = self.verify(point).map_err(|e| (snapshot, e))?;
-        Ok(Replayed { has_excess_history: has_grown && has_compaction, digest })
+        self.verify(point, has_grown && has_compaction).map_err(|e| (snapshot, e))
     }
 
     /// Recomputes the digest of the database, and compares it with that of `expected`. Each change
     /// file has been found to continue the state before it, so a mismatch is the snapshot's fault.
-    fn verify(&self, expected: Point) -> Result<u64, Failure> {
+    fn verify(&self, expected: Point, has_excess_history: bool) -> Result<Replayed, Failure> {
         let options =
             store::Options { cache_bytes: CACHE_BYTES, capture_writes: true, ..Default::default() };
         let store = Store::open(self.disk.clone(), self.path, options);
@@ -110,7 +111,7 @@ impl Job<'_> {
             let reason = "the data that it leads to is not what the cluster had";
             return Err(Failure::Object(Invalid::Contents(reason.to_owned())));
         }
-        Ok(digest)
+        Ok(Replayed { has_excess_history, digest, requires_login: state.auth().is_enabled() })
     }
 
     /// Writes an etcd snapshot to the path, without its SHA-256. The object's own checksum covers

@@ -64,12 +64,13 @@ impl Checker<'_> {
         self.read(sample)
     }
 
-    /// Returns whether `object` is damaged, as far as that can be found out cheaply.
-    pub fn is_damaged(&self, object: Object) -> Result<bool, Error> {
-        if self.store.is_metered() && object.size > SAMPLE_BYTES {
+    /// Returns whether `snapshot` is damaged. Trusts the store with a large one, unless it `is_last`,
+    /// so that the latest state will depend on it alone.
+    pub fn is_damaged(&self, snapshot: Object, is_last: bool) -> Result<bool, Error> {
+        if self.store.is_metered() && snapshot.size > SAMPLE_BYTES && !is_last {
             return Ok(false);
         }
-        Ok(!self.read(vec![object])?.is_empty())
+        Ok(!self.read(vec![snapshot])?.is_empty())
     }
 
     /// Verifies the checksums of `objects`, and returns the damaged ones with the reason.

@@ -50,6 +50,8 @@ pub struct Observation<'a> {
     pub reached: u64,
     /// Returns the member's state at a position, if it still knows it.
     pub state_at: &'a dyn Fn(u64) -> Option<Point>,
+    /// Returns whether another process has uploaded an object as the leader of this member's term.
+    pub is_by_clone: &'a dyn Fn(&Object) -> bool,
     pub cluster_id: ClusterId,
     pub secret: Secret,
     /// See [`Object::key_id`].
@@ -180,7 +182,10 @@ impl Observation<'_> {
     /// Returns how the objects of `timeline` up to `position` contradict this member, if they do.
     fn contradiction(&self, timeline: Timeline, position: u64) -> Option<Relation> {
         let objects = self.objects(timeline).filter(|object| object.end.position <= position);
-        let mut relations = objects.map(|object| self.relation(object.end));
+        let mut relations = objects.map(|object| match self.relation(object.end) {
+            Relation::Unknown if (self.is_by_clone)(object) => Relation::OtherLog,
+            relation => relation,
+        });
         relations.find(|relation| matches!(relation, Relation::OtherData | Relation::OtherLog))
     }
 

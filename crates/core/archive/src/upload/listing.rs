@@ -2,7 +2,7 @@
 
 use super::{Confirmation, Facts};
 use crate::clock::StoreClock;
-use crate::{Error, Inventory, Links, Now, ObjectStore, Record, Secret, Timeline};
+use crate::{Error, Inventory, Link, LinkKind, Links, Now, ObjectStore, Record, Secret, Timeline};
 use api::ClusterId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,6 +88,13 @@ impl ListRequest {
             match last_position(outline, &links, timeline) {
                 Some(last) if last < needed_from && known_end <= Some(&last) => {
                     finished.push((timeline, last + 1));
+
+                    // The cluster that a restore has replaced is the most likely one to go on.
+                    let is_restore = |link: Link| matches!(link.kind, LinkKind::Restores(_));
+                    let mut outgoing = links.iter().filter(|link| link.from == timeline);
+                    if self.turn.is_some() && outgoing.any(is_restore) {
+                        floors.insert(timeline, last + 1);
+                    }
                 }
                 _ => {
                     floors.insert(timeline, floor);

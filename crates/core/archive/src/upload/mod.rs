@@ -5,6 +5,7 @@
 //! and change files may overlap, so writers need no lock: a deposed leader can only duplicate work.
 //! The buffer is bounded. If it overflows, a new snapshot ends the gap.
 
+mod attempts;
 mod buffer;
 mod check;
 mod descent;
@@ -28,6 +29,7 @@ use crate::format::Invalid;
 use crate::{Error, Inventory, Now, Object, Period, Record, Secret};
 use crate::{TimeRange, Timeline, legacy};
 use api::{ClusterId, Term};
+use attempts::Attempts;
 use buffer::{Buffer, TimedDelta};
 use retention::Uptime;
 use schedule::Schedule;
@@ -67,6 +69,8 @@ pub struct Config {
     pub key_id: u32,
     /// Whether the uploader encrypts, or an operator has turned that off explicitly.
     pub may_follow_encrypted: bool,
+    /// The same for authentication.
+    pub may_follow_signed: bool,
     /// Time between two change files, in milliseconds.
     pub interval_ms: u64,
     /// Time between two snapshots, in milliseconds.
@@ -148,14 +152,22 @@ pub struct Uploader {
 
     /// The term of the last recorded delta.
     term: Term,
+    /// The last term in which this member has led.
+    led_term: Term,
+    attempts: Attempts,
     is_leader: bool,
+    /// When the member last became the leader, on the monotonic clock.
+    leads_since_ms: u64,
     confirmation: Option<Confirmation>,
 
     /// Whether a listing has completed since the last leader change.
     is_listed: bool,
     /// Number of completed listings.
     listings: u64,
-    /// The end of the buffer at the last listing.
+    /// When the first listing completed, on the monotonic clock.
+    first_listed_ms: Option<u64>,
+    /// The start and the end of the buffer at the last listing.
+    listed_start: u64,
     listed_end: u64,
     /// The last listing, without the change files that are not the last of their timeline.
     outline: Option<Inventory>,
@@ -163,6 +175,8 @@ pub struct Uploader {
     puts_in_a_row: u32,
     /// When a listing first showed other data than this member's, on the monotonic clock.
     differs_since_ms: Option<u64>,
+    /// Whether the member's data may be wrong, and its peers have had no time to find that out.
+    awaits_comparison: bool,
 
     /// Position up to which this member uploads missing changes even as a follower.
     fill_until: u64,
@@ -200,15 +214,21 @@ impl Uploader {
             uptime: None,
 
             term: Term(0),
+            led_term: Term(0),
+            attempts: Attempts::default(),
             is_leader: false,
+            leads_since_ms: 0,
             confirmation: None,
 
             is_listed: false,
             listings: 0,
+            first_listed_ms: None,
+            listed_start: base.position,
             listed_end: 0,
             outline: None,
             puts_in_a_row: 0,
             differs_since_ms: None,
+            awaits_comparison: false,
 
             fill_until: 0,
             is_mark_due: false,
@@ -235,6 +255,8 @@ impl Uploader {
     /// Buffers deltas that a member has applied at `now`. `leader_term` is the term in which it
     /// leads, if any.
     pub fn record_applied(&mut self, now: Now, leader_term: Option<Term>, deltas: Vec<Delta>) {
+        self.led_term = leader_term.unwrap_or(self.led_term);
+
         for delta in deltas {
             // Only the leader applies its own entries promptly. Others may be catching up.
             let start = match self.confirmation {
@@ -283,6 +305,7 @@ impl Uploader {
         self.is_leader = is_leader;
 
         if is_leader {
+            self.leads_since_ms = now.monotonic_ms;
             self.relist();
             if self.schedule.is_due(TaskKind::Check, now) {
                 let delay_ms = self.config.check_interval_ms.min(FIRST_CHECK_MS);
@@ -324,7 +347,8 @@ impl Uploader {
         let Descent { standing, records, .. } = &self.descent;
         let lacks_links = self.is_leader && !records.is_empty();
         let is_tip = matches!(standing, Standing::Sole | Standing::Shared) && !lacks_links;
-        let is_complete = !self.stored.has_stranded_objects() && !self.descent.needs_announcement;
+        let is_broken = self.stored.has_stranded_objects() || self.stored.has_doubt();
+        let is_complete = !is_broken && !self.descent.needs_announcement;
         let restorable = if is_tip && is_complete { self.stored.restorable() } else { None };
 
         if let Some(restorable) = restorable {
@@ -367,6 +391,9 @@ impl Uploader {
             "one task of each kind runs at a time"
         );
 
+        if let Task::Changes { to, .. } | Task::Snapshot { to, .. } = &task {
+            self.attempts.add(to.uptime_ms);
+        }
         self.schedule.running.insert(task.kind());
         Some(task)
     }
@@ -385,7 +412,14 @@ impl Uploader {
 
         let timeline = self.writable()?;
         let uptime_ms = self.uptime?.ms_at(now);
-        Some(Destination { timeline, secret: self.secret, clock: self.clock?, uptime_ms })
+        let is_by_leader = self.attempts.term.0 == timeline.number;
+        Some(Destination {
+            timeline,
+            secret: self.secret,
+            clock: self.clock?,
+            uptime_ms,
+            is_by_leader,
+        })
     }
 
     fn next_control_task(&mut self, now: Now) -> Option<Task> {
@@ -446,7 +480,10 @@ impl Uploader {
         let is_full = self.stored.len() < LISTING_PAGE
             || self.is_listed && self.listings.is_multiple_of(FULL_LISTING_EVERY);
         let known = if is_full { None } else { self.stored.restorable() };
-        let own_floor = known.map(|object| object.end.position.min(self.buffer.start()));
+
+        // A clone of the leader may have added files among those that the leader has uploaded.
+        let buffer_start = if self.is_leader { self.listed_start } else { self.buffer.start() };
+        let own_floor = known.map(|object| object.end.position.min(buffer_start));
 
         // Of another cluster's timeline, only the end matters.
         let mut floors = BTreeMap::new();
@@ -466,7 +503,7 @@ impl Uploader {
         let needs_clock = self.clock.is_none_or(|clock| clock.age_ms(now) >= CLOCK_INTERVAL_MS);
         ListRequest {
             cluster_id: self.config.cluster_id,
-            buffer_start: self.buffer.start(),
+            buffer_start,
             ends: self.outline.is_some().then_some(ends),
             floors,
             turn: (self.is_leader && self.is_listed).then_some(self.listings as usize),
@@ -490,7 +527,8 @@ impl Uploader {
             return None;
         }
 
-        if self.schedule.take_due(TaskKind::Snapshot, now, interval_ms)
+        if !self.awaits_comparison
+            && self.schedule.take_due(TaskKind::Snapshot, now, interval_ms)
             && self.needs_snapshot(to.clock.time_at(now))
         {
             self.is_snapshot_wanted = false;
@@ -565,7 +603,11 @@ impl Uploader {
         let interval_ms = self.config.interval_ms.saturating_mul(MARK_INTERVALS);
         self.schedule.delay(TaskKind::Mark, now, interval_ms);
 
-        // A member that has stopped leading may be shutting down, and then cannot read anymore.
+        // A member that has stopped leading may be shutting down, and then cannot read anymore. Its
+        // last read can be older than that of an existing mark.
+        if !self.is_leader && self.stored.has_timed_mark(end) {
+            return None;
+        }
         let confirmation = if self.is_leader { None } else { self.confirmation };
         let outdated = self.stored.take_marks(to.timeline, end.position);
         Some(Task::Mark { to, end, confirmation, outdated })
@@ -580,7 +622,7 @@ impl Uploader {
         let Some(plan) = self.stored.plan() else { return true };
         let snapshot = plan.snapshot;
 
-        let mut has_gap = !self.chain_reaches_buffer();
+        let mut has_gap = !self.chain_reaches_buffer() || self.stored.has_doubt();
         if failpoint::mutant!("backupGapIgnored") {
             has_gap = false;
         }
@@ -614,7 +656,14 @@ impl Uploader {
         }
 
         let prune_interval_ms = retention_ms.min(PRUNE_INTERVAL_MS);
-        if retention_ms > 0 && self.schedule.take_due(TaskKind::Prune, now, prune_interval_ms) {
+
+        // This may be a copy with a shorter retention. Give production time to announce itself.
+        let wait_ms = prune_interval_ms.max(2 * self.poll_ms());
+        let has_waited = now.monotonic_ms >= self.first_listed_ms? + wait_ms;
+        if retention_ms > 0
+            && has_waited
+            && self.schedule.take_due(TaskKind::Prune, now, prune_interval_ms)
+        {
             let retention = Retention {
                 cutoff_ms: to.clock.time_at(now).earliest_ms.checked_sub(retention_ms)?,
                 cutoff_uptime_ms: to.uptime_ms.checked_sub(retention_ms)?,

@@ -1,10 +1,11 @@
 //! Updates an [`Uploader`] with the results of its tasks.
 
+use super::attempts::Attempts;
 use super::retention::Uptime;
 use super::{Descent, Listing, Notice, Observation, Outcome, Sighting, Standing, TaskKind};
 use super::{FIRST_CHECK_MS, Uploader};
 use crate::format::Invalid;
-use crate::{Error, Graph, Inventory, Kind, Now, Object, Record};
+use crate::{Error, Graph, Inventory, Kind, Now, Object, Past, Record};
 
 /// Upload intervals between two listings. Listings tell followers what they can drop, and
 /// providers charge for each.
@@ -166,14 +167,17 @@ impl Uploader {
         self.update_sighting(now, &listing);
 
         let could_upload_before = self.destination(now).is_some() && self.chain_reaches_buffer();
+        self.first_listed_ms.get_or_insert(now.monotonic_ms);
+        self.listed_start = self.buffer.start();
         let resized = self.stored.complete(&mut listing);
-        self.doubt_strangers(&listing.inventory);
+        self.doubt_strangers(&listing);
+        self.attempts.keep_evidence(&mut listing.inventory);
         self.update_descent(now, &listing);
         self.update_stored(&listing, resized);
 
         // Step in for a leader that has not uploaded changes within a whole listing interval.
         let overdue = std::mem::replace(&mut self.listed_end, self.buffer.end());
-        if self.stored.restorable().is_some() {
+        if self.is_listed && self.stored.restorable().is_some() {
             self.fill_until = self.fill_until.max(overdue);
         }
 
@@ -217,7 +221,11 @@ impl Uploader {
 
     /// Updates the uptime and the store's clock from `listing`, and reports if the clocks differ.
     fn update_clocks(&mut self, now: Now, listing: &Listing) {
-        self.uptime = Some(Uptime::update(self.uptime, now, &listing.inventory));
+        let uptime = Uptime::update(self.uptime, now, &listing.inventory);
+        self.uptime = Some(uptime);
+        if self.attempts.term != self.led_term {
+            self.attempts = Attempts::new(self.led_term, uptime.ms_at(now));
+        }
 
         let Some(clock) = listing.clock else { return };
         self.clock = Some(clock);
@@ -229,8 +237,9 @@ impl Uploader {
     }
 
     /// Stops counting on the states that another process has added to this leader's timeline, if
-    /// it has dropped the deltas to compare them with. A clone of its machine may be running.
-    fn doubt_strangers(&mut self, inventory: &Inventory) {
+    /// it has dropped the deltas to compare them with. They may come from a follower's clone.
+    fn doubt_strangers(&mut self, listing: &Listing) {
+        let Listing { inventory, facts, .. } = listing;
         let catalog = self.descent.timeline.and_then(|own| inventory.catalogs.get(&own));
         if failpoint::mutant!("backupStrangerTrusted") {
             return;
@@ -239,11 +248,15 @@ impl Uploader {
             return;
         }
 
+        // After an election, followers upload what precedes the leader's second entry.
+        let term_start = facts.terms.last().map_or(0, |span| span.first.0);
+        let released = term_start + 1..self.buffer.start();
+
         let is_uploading = self.schedule.running.contains(&TaskKind::Snapshot);
         let objects = catalog.into_iter().flat_map(|catalog| &catalog.objects);
         let incomparable = objects.filter(|object| {
             let may_be_own = object.is_snapshot() && is_uploading || object.kind == Kind::Mark;
-            object.end.position < self.buffer.start() && !may_be_own
+            released.contains(&object.end.position) && !may_be_own
         });
         self.stored.doubt_unknown(incomparable.map(|object| object.end));
     }
@@ -270,6 +283,7 @@ impl Uploader {
             latest: listing.confirmation.point,
             reached: self.buffer.end(),
             state_at: &|position| self.buffer.point(position),
+            is_by_clone: &|object| self.is_leader && self.attempts.is_by_clone(object),
             cluster_id: self.config.cluster_id,
             secret: listing.secret,
             key_id: self.config.key_id,
@@ -280,7 +294,11 @@ impl Uploader {
         let mut descent = observation.decide();
         self.differs_since_ms = descent.has_difference.then_some(since_ms);
 
-        if let Err(error) = self.check_encryption(&listing.inventory) {
+        let is_unconfirmed = listing.facts.has_witnesses && listing.facts.confirmed == 0;
+        self.awaits_comparison =
+            is_unconfirmed && now.monotonic_ms < self.leads_since_ms + VERDICT_MS;
+
+        if let Err(error) = self.check_keys(&listing.inventory, &descent.log) {
             descent = Descent { timeline: None, log: descent.log, ..Descent::default() };
             if self.is_leader {
                 self.report(now, TaskKind::Snapshot, error);
@@ -304,26 +322,39 @@ impl Uploader {
         }
     }
 
-    /// Fails if this member would put plaintext into an encrypted backup by mistake.
-    fn check_encryption(&self, inventory: &Inventory) -> Result<(), Error> {
+    /// Fails if this member would drop the backup's encryption or authentication by mistake.
+    fn check_keys(&self, inventory: &Inventory, log: &Past) -> Result<(), Error> {
         if failpoint::mutant!("backupUploadsPlaintext") {
             return Ok(());
         }
-        if self.config.may_follow_encrypted {
-            return Ok(());
+
+        // Only a new cluster must match the others, so that none can stop a running backup.
+        let mut catalogs = vec![log.catalog(inventory)];
+        if catalogs[0].objects.is_empty() {
+            let graph = Graph::new(inventory);
+            catalogs.extend(graph.tips().into_iter().map(|tip| graph.catalog(tip)));
         }
 
-        let graph = Graph::new(inventory);
-        let last_upload = |tip| {
-            let objects = graph.catalog(tip).objects.into_iter();
-            objects.filter(|object| object.kind != Kind::Mark).max_by_key(|object| object.uptime_ms)
+        // The first snapshot with new keys and the last change file with old ones can cross.
+        let mut last_uploads = Vec::new();
+        for catalog in catalogs {
+            let mut objects = Vec::from_iter(catalog.objects);
+            objects.sort_by_key(|object| object.uptime_ms);
+            last_uploads.extend(objects.iter().rfind(|o| o.kind != Kind::Mark).copied());
+            last_uploads.extend(objects.into_iter().rfind(Object::is_snapshot));
+        }
+
+        let refusal = |state: &str, flag: &str| {
+            Err(Error::Config(format!(
+                "the backup is {state}, but this member has no {flag}; set it, or set {flag}=none \
+                 to do without"
+            )))
         };
-        if graph.tips().into_iter().filter_map(last_upload).any(|object| object.is_encrypted) {
-            return Err(Error::Config(
-                "the backup is encrypted, but this member has no --backup-recipients; set them, or \
-                 set --backup-recipients=none to stop encrypting"
-                    .to_owned(),
-            ));
+        if !self.config.may_follow_encrypted && last_uploads.iter().any(|o| o.is_encrypted) {
+            return refusal("encrypted", "--backup-recipients");
+        }
+        if !self.config.may_follow_signed && last_uploads.iter().any(|o| o.is_signed) {
+            return refusal("authenticated", "--backup-auth-key-file");
         }
         Ok(())
     }
@@ -333,10 +364,11 @@ impl Uploader {
         let interval_ms = self.config.interval_ms;
         let usual_ms = interval_ms.saturating_mul(LIST_INTERVALS);
 
+        let awaits_peers = self.descent.has_difference || self.awaits_comparison;
         let delay_ms = match self.descent.standing {
             Standing::Dropped => usual_ms,
+            _ if self.is_leader && awaits_peers => interval_ms.min(RETRY_LIST_MS),
             Standing::Shared if self.is_leader => self.poll_ms(),
-            _ if self.is_leader && self.descent.has_difference => interval_ms.min(RETRY_LIST_MS),
             _ if self.chain_reaches_buffer() => usual_ms,
             _ if self.is_leader => interval_ms,
             _ => interval_ms.saturating_mul(SEARCH_INTERVALS),

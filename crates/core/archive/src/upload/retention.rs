@@ -119,10 +119,11 @@ fn protected(graph: &Graph<'_>) -> BTreeSet<Object> {
     }
 
     for (timeline, role) in &graph.roles {
-        let is_recovered = |link: Link| link.from == *timeline && link.kind == LinkKind::Recovers;
-        if *role == Role::Current
-            || *role == Role::Superseded && graph.links.iter().any(is_recovered)
-        {
+        // A recovered cluster has all the data of the timeline that it follows.
+        let outgoing = || graph.links.iter().filter(|link| link.from == *timeline);
+        let is_recovered = outgoing().any(|link| link.kind == LinkKind::Recovers)
+            && !outgoing().any(|link| matches!(link.kind, LinkKind::Restores(_)));
+        if *role == Role::Current || *role == Role::Superseded && is_recovered {
             continue;
         }
 

@@ -18,8 +18,8 @@ pub(super) struct Stored {
     unlisted: Vec<Object>,
     /// Listed objects that are known to be damaged.
     damaged: BTreeSet<Object>,
-    /// The positions, from the newest snapshot on, of states that may be another cluster's.
-    doubted: BTreeSet<u64>,
+    /// The position of the last state that may be another cluster's.
+    doubted: u64,
 }
 
 impl Stored {
@@ -66,6 +66,12 @@ impl Stored {
         self.catalog.next_start(position)
     }
 
+    /// Returns whether a mark says until when `state` was the latest one.
+    pub fn has_timed_mark(&self, state: State) -> bool {
+        let mut marks = self.catalog.objects.iter().filter(|object| object.kind == Kind::Mark);
+        marks.any(|mark| mark.end == state && mark.time.earliest_ms > 0)
+    }
+
     /// Forgets the marks of `timeline` that a new one at `position` makes redundant, and returns
     /// them. One from before the newest snapshot stays, because a gap may follow it.
     pub fn take_marks(&mut self, timeline: Timeline, position: u64) -> Vec<Object> {
@@ -89,11 +95,16 @@ impl Stored {
         self.update_restorable();
     }
 
-    /// Makes [`Stored::replace`] treat the unknown ones among the listed `states` as forks.
+    /// Notes that the unknown ones among the listed `states` may be another cluster's.
     pub fn doubt_unknown(&mut self, states: impl Iterator<Item = State>) {
         let known: BTreeSet<State> = self.catalog.objects.iter().map(|object| object.end).collect();
         let unknown = states.filter(|state| !known.contains(state));
-        self.doubted.extend(unknown.map(|state| state.position));
+        self.doubted = unknown.map(|state| state.position).fold(self.doubted, u64::max);
+    }
+
+    /// Returns whether such a state follows the newest snapshot. A restore may then fail.
+    pub fn has_doubt(&self) -> bool {
+        self.catalog.snapshots().next_back().is_some_and(|last| last.end.position < self.doubted)
     }
 
     /// Stops counting on `object`. Returns whether the latest state depended on it.
@@ -146,11 +157,6 @@ impl Stored {
 
         // A restore refuses to pass a fork, so only a later snapshot makes the backup usable again.
         catalog.truncate_at_fork();
-        let newest = catalog.snapshots().next_back().map_or(0, |snapshot| snapshot.end.position);
-        self.doubted = self.doubted.split_off(&newest);
-        if let Some(doubted) = self.doubted.first() {
-            catalog.objects.retain(|object| object.end.position < *doubted);
-        }
 
         self.damaged.retain(|object| catalog.objects.contains(object));
         catalog.objects.retain(|object| {

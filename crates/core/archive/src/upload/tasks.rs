@@ -79,6 +79,10 @@ pub struct Facts {
     pub is_disputed: bool,
     /// See [`MemberStatus::confirmed`].
     pub confirmed: u64,
+    /// Whether there are other voters, with which the member can compare its data.
+    pub has_witnesses: bool,
+    /// Whether authentication is enabled.
+    pub requires_login: bool,
 }
 
 impl Facts {
@@ -96,6 +100,8 @@ impl Facts {
             restoration: Restoration::decode(&note(store::RESTORED_FROM)?),
             is_disputed: !status.provenance.evidence.disputed.is_empty(),
             confirmed: status.confirmed.0,
+            has_witnesses: status.voters.len() > 1,
+            requires_login: applied.auth().is_enabled(),
         })
     }
 }
@@ -118,6 +124,8 @@ pub struct Destination {
     pub(super) clock: StoreClock,
     /// See [`Object::uptime_ms`].
     pub(super) uptime_ms: u64,
+    /// See [`Object::is_by_leader`].
+    pub(super) is_by_leader: bool,
 }
 
 api::debug_without_secrets!(Destination { timeline, clock, uptime_ms });
@@ -327,7 +335,8 @@ impl Worker<'_> {
 
         let object =
             self.describe(to, Kind::Snapshot, to.secret.name(point), to.clock.range(period));
-        let object = self.upload(Object { size, ..object }, point.digest, &mut |out| {
+        let object = Object { size, requires_login: self.source.facts()?.requires_login, ..object };
+        let object = self.upload(object, point.digest, &mut |out| {
             format::write_snapshot(&mut contents, out, &|bytes| self.source.throttle(bytes))?;
             self.check_undisputed().map_err(io::Error::other)
         })?;
@@ -360,7 +369,7 @@ impl Worker<'_> {
         let time = to.clock.range(Period { start, end: self.source.now() });
 
         let object = self.describe(to, Kind::Mark, end, time);
-        let mark = Object { is_encrypted: false, ..object };
+        let mark = Object { is_encrypted: false, is_signed: false, is_by_leader: false, ..object };
         self.store.put(&names::object(&mark), 0, &mut |_| Ok(()))?;
 
         let outdated = outdated.iter().filter(|old| **old != mark);
@@ -377,6 +386,9 @@ impl Worker<'_> {
             uptime_ms: to.uptime_ms,
             key_id: self.keys.id(),
             is_encrypted: self.keys.encryptor.is_some(),
+            is_signed: self.keys.auth.can_sign(),
+            is_by_leader: to.is_by_leader,
+            requires_login: false,
             size: 0,
         }
     }
@@ -399,6 +411,7 @@ impl Worker<'_> {
     fn prune(&self, timeline: Timeline, retention: Retention) -> Result<usize, Error> {
         let inventory = Inventory::load(self.store)?;
         let graph = Graph::new(&inventory);
+        let mut snapshots: Vec<Object> = graph.catalog(timeline).snapshots().collect();
 
         for kept in retention.boundaries(&graph, timeline).into_iter().rev() {
             let expired = retention.expired(&graph, &kept);
@@ -408,7 +421,9 @@ impl Worker<'_> {
 
             // A snapshot with other keys may be forged, or unreadable by now.
             let has_other_keys = kept.key_id != self.keys.id();
-            if has_other_keys || self.with_checker(|checker| checker.is_damaged(kept))? {
+            let is_last = snapshots.last() == Some(&kept);
+            if has_other_keys || self.with_checker(|checker| checker.is_damaged(kept, is_last))? {
+                snapshots.retain(|snapshot| *snapshot != kept);
                 continue;
             }
 

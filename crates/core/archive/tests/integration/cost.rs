@@ -20,6 +20,7 @@ fn uploader(nonce: u32, buffer_bytes: usize, base: Point) -> Uploader {
         nonce,
         key_id: 0,
         may_follow_encrypted: false,
+        may_follow_signed: false,
         interval_ms: 10_000,
         snapshot_interval_ms: HOURS * HOUR_MS,
         check_interval_ms: HOUR_MS,
@@ -39,8 +40,13 @@ fn run(duration_ms: u64, is_busy: bool, buffer_bytes: usize) -> SimStore {
     for ms in (1000..duration_ms).step_by(1000) {
         position += u64::from(is_busy);
         store.set_time(ms);
-        let source =
-            At { point: point(position), ms, term_starts: vec![1], database_bytes: DATABASE_BYTES };
+        let source = At {
+            point: point(position),
+            ms,
+            term_starts: vec![1],
+            database_bytes: DATABASE_BYTES,
+            is_unconfirmed: false,
+        };
         let now = source.now();
         let worker = Worker { store: &store, source: &source, keys: &keys };
 

@@ -49,6 +49,9 @@ fn change_file() -> Object {
         uptime_ms: 2135,
         key_id: 0,
         is_encrypted: false,
+        is_signed: false,
+        is_by_leader: false,
+        requires_login: false,
         size: CHANGE_FILE.len() as u64,
     }
 }
@@ -112,6 +115,8 @@ fn names_of_format_3_are_read_and_reproduced() {
         end,
         timeline: to,
         kind,
+        is_signed: kind == Kind::Snapshot,
+        is_by_leader: kind == Kind::Snapshot,
         ..change_file()
     });
 
@@ -129,7 +134,7 @@ fn names_of_format_3_are_read_and_reproduced() {
     let note = Restoration { tip: to, position: 14, point, revision: Revision(9), digest: 0x1234 };
 
     let mut lines = Vec::new();
-    for object in objects {
+    for object in objects.into_iter().chain([Object { requires_login: true, ..objects[1] }]) {
         lines.push(names::object(&object));
         assert_eq!(names::parse_object(&names::object(&object), object.size), Some(object));
     }

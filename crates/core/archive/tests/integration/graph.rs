@@ -86,10 +86,15 @@ fn latest_promotion_decides_also_for_later_descendants() {
 
 #[test]
 fn name_of_an_earlier_term_stands_for_the_log_that_continues_it() {
-    let inventory = inventory(&snapshots(3), &[link(1, 10, 2, Continues)]);
-    let find = |number| Graph::new(&inventory).find(&names::timeline(timeline(number)));
+    let mut inventory = inventory(&snapshots(3), &[link(1, 10, 2, Continues)]);
+    let find = |inventory: &Inventory| {
+        let find = |number| Graph::new(inventory).find(&names::timeline(timeline(number)));
+        [1, 2, 3, 4].map(|number| find(number).map(|found| found.number))
+    };
+    assert_eq!(find(&inventory), [Some(2), Some(2), Some(3), None]);
 
-    assert_eq!([1, 2, 3, 4].map(find), [Some(2), Some(2), Some(3), None].map(|n| n.map(timeline)));
+    inventory.insert_record(link(1, 10, 3, Continues));
+    assert_eq!(find(&inventory), [None, Some(2), Some(3), None]);
 }
 
 /// Prunes as the writer of timeline 4, and returns the timelines that still have objects.
@@ -120,6 +125,27 @@ fn retention_deletes_the_own_past_except_the_state_before_a_restore() {
     assert_eq!(prune(&mut restored, 40, 40), [1, 4]);
     assert_eq!(roles(&restored), [(1, Superseded), (4, Current)]);
     assert_eq!(Vec::from_iter(restored.records), [link(1, 10, 4, restores(5))]);
+}
+
+#[test]
+fn abandoned_recovery_does_not_release_the_state_before_a_restore() {
+    let objects = [1, 2, 4].map(|n| snapshot(timeline(n), 10 * n));
+    let mut inventory =
+        inventory(&objects, &[link(1, 9, 2, Recovers), link(1, 10, 4, restores(5))]);
+    promote(&mut inventory, 4);
+
+    assert_eq!(prune(&mut inventory, 40, 40), [1, 2, 4]);
+}
+
+/// It may be a rehearsal with a shorter retention than production's.
+#[test]
+fn restored_cluster_deletes_nothing_until_its_own_snapshot_has_expired() {
+    let links =
+        [link(1, 10, 2, Continues), link(2, 20, 3, Continues), link(3, 30, 4, restores(30))];
+    let mut inventory = inventory(&snapshots(4), &links);
+
+    assert_eq!(prune(&mut inventory, 39, 39), [1, 2, 3, 4]);
+    assert_eq!(prune(&mut inventory, 40, 40), [3, 4]);
 }
 
 #[test]

@@ -131,6 +131,7 @@ fn upgraded_leader_links_to_a_last_upload_without_a_term_hash() {
             latest: Point { position: 30, term: Term(3), ..Point::default() },
             reached: 30,
             state_at: &|_| None,
+            is_by_clone: &|_| false,
             cluster_id: CLUSTER_ID,
             secret: Secret::PUBLIC,
             key_id: 0,

@@ -1,6 +1,7 @@
 //! Tests of single rules. The simulator's `backup` mode tests them together, with real databases.
 
 mod cost;
+mod descent;
 mod envelope;
 mod formats;
 mod graph;
@@ -35,6 +36,9 @@ fn snapshot(timeline: Timeline, n: u64) -> Object {
         uptime_ms: n,
         key_id: 0,
         is_encrypted: false,
+        is_signed: false,
+        is_by_leader: false,
+        requires_login: false,
         size: 0,
     }
 }

@@ -4,7 +4,9 @@ use super::{CLUSTER_ID, link, point, snapshot, store, timeline};
 use api::Revision;
 use archive::format::{self, ReadKeys, WriteKeys};
 use archive::restore::{Backup, Observer, Request, Target};
-use archive::{Error, Kind, LinkKind, Object, Parent, RestorePoint, Secret, SimStore, names};
+use archive::{
+    Error, Kind, LinkKind, Object, Parent, Record, RestorePoint, Secret, SimStore, names,
+};
 use std::sync::Arc;
 use store::capture::{Delta, Point, Write};
 
@@ -40,6 +42,19 @@ fn latest_is_refused_while_a_cluster_that_has_undone_changes_has_uploaded_nothin
     assert!(error.to_string().contains("has uploaded nothing yet"), "{error}");
     assert_eq!(choose(&undone, Target::Latest, &names::timeline(old)).unwrap(), 10);
     assert_eq!(choose(&undone, Target::Revision(Revision(10)), "").unwrap(), 10);
+}
+
+#[test]
+fn latest_is_refused_until_outvoted_changes_are_replaced() {
+    let [old, wrong] = [10, 20].map(|position| snapshot(timeline(1), position));
+    let verdict = Record::Outvoted { timeline: timeline(1), position: 20, data: wrong.end.check() };
+    let records = [verdict, link(1, 20, 2, LinkKind::Continues)];
+
+    let error = choose(&store(&[old, wrong], &records), Target::Latest, "").unwrap_err();
+    assert!(error.to_string().contains("a member with wrong data"), "{error}");
+
+    let replaced = store(&[old, wrong, snapshot(timeline(2), 22)], &records);
+    assert_eq!(choose(&replaced, Target::Latest, "").unwrap(), 22);
 }
 
 /// Returns a store with a snapshot at position 10, and a change file with these positions,

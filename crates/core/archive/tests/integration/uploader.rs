@@ -3,8 +3,10 @@
 use api::{ClusterId, LogIndex, Term};
 use archive::format::WriteKeys;
 use archive::upload::{Config, Confirmation, Database, Facts, Source, Task, TaskKind};
-use archive::upload::{Uploader, Worker};
-use archive::{Catalog, Error, Graph, Inventory, Now, Period, Record, Secret, SimStore, names};
+use archive::upload::{Outcome, Retention, Uploader, Worker};
+use archive::{
+    Catalog, Error, Graph, Inventory, Kind, Now, Object, Period, Record, Secret, SimStore, names,
+};
 use member::TermSpan;
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -24,6 +26,34 @@ pub(super) struct At {
     /// The position at which each term began, from [`FIRST_TERM`] on.
     pub term_starts: Vec<u64>,
     pub database_bytes: u64,
+    /// Whether the member has peers that have never compared their data with it.
+    pub is_unconfirmed: bool,
+}
+
+impl At {
+    /// Returns a member that has been at position 1 for this many seconds.
+    fn idle(seconds: u64) -> At {
+        At {
+            point: super::point(1),
+            ms: seconds * 1000,
+            term_starts: vec![0],
+            database_bytes: 0,
+            is_unconfirmed: false,
+        }
+    }
+}
+
+/// Runs the tasks of `uploader` at once until it has none, and returns their kinds.
+fn run_tasks(uploader: &mut Uploader, at: &At, store: &SimStore) -> Vec<TaskKind> {
+    let worker = Worker { store, source: at, keys: &WriteKeys::default() };
+    store.set_time(at.now().unix_ms);
+
+    let mut kinds = Vec::new();
+    while let Some(task) = uploader.poll(at.now()) {
+        kinds.push(task.kind());
+        uploader.complete(at.now(), task.kind(), worker.run(task));
+    }
+    kinds
 }
 
 impl Source for At {
@@ -44,7 +74,7 @@ impl Source for At {
             let [first, last] = [*first, last].map(LogIndex);
             terms.push(TermSpan { term: Term(term), hash: term as u32, first, last });
         }
-        Ok(Facts { applied, terms, ..Facts::default() })
+        Ok(Facts { applied, terms, has_witnesses: self.is_unconfirmed, ..Facts::default() })
     }
 
     fn secret(&self, _: Option<u32>) -> Result<Secret, Error> {
@@ -52,7 +82,7 @@ impl Source for At {
     }
 
     fn add_entry(&self) -> Result<Point, Error> {
-        unreachable!("each term has a hash, and there is no other cluster")
+        Ok(self.point)
     }
 
     fn database(&self) -> Result<Database, Error> {
@@ -68,6 +98,7 @@ fn config(nonce: u32) -> Config {
         nonce,
         key_id: 0,
         may_follow_encrypted: false,
+        may_follow_signed: false,
         interval_ms: 1000,
         snapshot_interval_ms: 1_000_000,
         check_interval_ms: 0,
@@ -95,6 +126,8 @@ struct Cluster {
     uploads: [u64; 3],
     /// The position of the newest restorable state.
     restorable: u64,
+    is_unconfirmed: bool,
+    may_fork: bool,
 }
 
 impl Cluster {
@@ -112,6 +145,7 @@ impl Cluster {
             ms: self.position * STEP_MS,
             term_starts: self.term_starts.clone(),
             database_bytes: 0,
+            is_unconfirmed: self.is_unconfirmed,
         }
     }
 
@@ -133,7 +167,7 @@ impl Cluster {
         let inventory = Inventory::load(&self.store).unwrap();
         let graph = Graph::new(&inventory);
 
-        assert!(graph.roles.len() <= 1, "{:?}", graph.roles);
+        assert!(self.may_fork || graph.roles.len() <= 1, "{:?}", graph.roles);
         graph.tips().first().map(|tip| graph.catalog(*tip)).unwrap_or_default()
     }
 
@@ -292,4 +326,131 @@ fn change_file_emptied_during_a_restart_is_found_by_the_first_listing() {
 
     cluster.run(30);
     assert_eq!(cluster.catalog().snapshots().count(), 2);
+}
+
+#[test]
+fn retention_reads_the_last_snapshot_before_it_deletes_the_others() {
+    let store = SimStore::default();
+    let mut uploader = Uploader::new(config(0), super::point(1));
+    let mut at = At { database_bytes: 9 << 20, ..At::idle(1) };
+    let run =
+        |at: &At, task| Worker { store: &store, source: at, keys: &WriteKeys::default() }.run(task);
+
+    uploader.set_leader(at.now(), true);
+    let to = loop {
+        let task = uploader.poll(at.now()).unwrap();
+        if let Task::Snapshot { to, .. } = task {
+            break to;
+        }
+        uploader.complete(at.now(), task.kind(), run(&at, task));
+    };
+    let [_, last] = [1, 2].map(|n| {
+        at.point = super::point(n);
+        match run(&at, Task::Snapshot { to, requests: Vec::new() }) {
+            Ok(Outcome::Uploaded(snapshot)) => snapshot,
+            other => panic!("{other:?}"),
+        }
+    });
+
+    let path = names::object(&last);
+    let retention = Retention { cutoff_ms: u64::MAX, cutoff_uptime_ms: u64::MAX };
+    for (contents, expected) in [(Some(vec![0; last.size as usize]), 0), (store.read(&path), 1)] {
+        store.write(&path, contents);
+        let outcome = run(&at, Task::Prune { timeline: last.timeline, retention });
+        assert!(matches!(outcome, Ok(Outcome::Pruned(count)) if count == expected), "{outcome:?}");
+    }
+}
+
+#[test]
+fn leader_gives_its_peers_time_to_find_wrong_data_before_a_snapshot() {
+    let mut cluster = Cluster::new();
+    cluster.is_unconfirmed = true;
+    cluster.replace_leader(1);
+    Record::SnapshotRequest(1).put(&cluster.store).unwrap();
+
+    for (seconds, has_begun) in [(9, false), (3, true)] {
+        assert!(cluster.run(seconds) < 2000);
+        let mut kinds = cluster.tasks.iter().map(|(.., task)| task.kind());
+        assert_eq!(kinds.any(|kind| kind == TaskKind::Snapshot), has_begun);
+    }
+}
+
+/// The leader can no longer compare such a file with its own states.
+#[test]
+fn late_file_causes_a_fork_only_if_a_clone_of_the_leader_has_uploaded_it() {
+    for (is_by_leader, tips) in [(false, 1), (true, 2)] {
+        let mut cluster = Cluster::new();
+        cluster.run(10);
+        let own = *cluster.catalog().newest_plan().unwrap().changes.last().unwrap();
+        let end =
+            Secret::PUBLIC.name(Point { fingerprint: 1, ..super::point(own.end.position - 1) });
+        let late = Object { end, is_by_leader, uptime_ms: own.uptime_ms + 1, ..own };
+        cluster.store.write(&names::object(&late), Some(vec![0]));
+
+        // A snapshot before the next listing must not hide the file.
+        let snapshot = Object { kind: Kind::Snapshot, ..own };
+        cluster.store.write(&names::object(&snapshot), Some(vec![0]));
+
+        cluster.may_fork = true;
+        cluster.run(60);
+
+        let inventory = Inventory::load(&cluster.store).unwrap();
+        assert_eq!(Graph::new(&inventory).tips().len(), tips);
+    }
+}
+
+#[test]
+fn rival_with_keys_does_not_stop_a_backup_without_them() {
+    let mut cluster = Cluster::new();
+    let rival = super::snapshot(super::timeline(99), 5);
+    let rival = Object { key_id: 1, is_encrypted: true, is_signed: true, ..rival };
+    cluster.store.write(&names::object(&rival), Some(vec![0]));
+    cluster.may_fork = true;
+    cluster.run(60);
+
+    let before = cluster.uploads[0];
+    cluster.run(10);
+    assert!(cluster.uploads[0] > before);
+}
+
+/// The member may belong to a copy, of which production learns only with its next poll.
+#[test]
+fn short_retention_deletes_nothing_within_two_polls_of_the_first_listing() {
+    let store = SimStore::default();
+    let config = Config { interval_ms: 10_000, retention_ms: 1000, ..config(0) };
+    let mut uploader = Uploader::new(config, super::point(1));
+
+    let first_prune = (1..200).find(|second| {
+        let at = At::idle(*second);
+        store.set_down(*second < 100);
+        uploader.set_leader(at.now(), true);
+        run_tasks(&mut uploader, &at, &store).contains(&TaskKind::Prune)
+    });
+    assert_eq!(first_prune, Some(160));
+}
+
+#[test]
+fn last_mark_of_a_stopping_leader_does_not_shorten_the_backup() {
+    let store = SimStore::default();
+    let mut uploader = Uploader::new(config(0), super::point(1));
+    let mut covered_ms = 0;
+
+    for second in 1..60 {
+        let at = At::idle(second);
+        uploader.set_leader(at.now(), second < 55);
+        run_tasks(&mut uploader, &at, &store);
+
+        let inventory = Inventory::load(&store).unwrap();
+        let until_ms = inventory.catalogs.values().next().unwrap().windows()[0].until_ms;
+        assert!(until_ms >= covered_ms, "after {second} s");
+        covered_ms = until_ms;
+    }
+}
+
+#[test]
+fn leader_change_causes_no_snapshot() {
+    let mut cluster = Cluster::new();
+    cluster.replace_leader(1);
+    cluster.run(90);
+    assert_eq!(cluster.catalog().snapshots().count(), 1);
 }

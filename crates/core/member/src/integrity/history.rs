@@ -10,7 +10,7 @@ use api::{Lineage, LogIndex, LogPosition, Term};
 
 /// Number of recent terms whose start is remembered. A fork is found as long as either side still
 /// remembers a term that began after it.
-pub(super) const TERM_STARTS_MAX: usize = 64;
+pub const TERM_STARTS_MAX: usize = 64;
 
 /// A summary of the entries that a member has committed. The default knows nothing, and stands for
 /// a Go etcd member.

@@ -102,14 +102,12 @@ pub fn check(config: &Config) -> Result<(), Error> {
 
 /// Returns the settings that the doctor compares between members.
 fn describe_settings(settings: &Settings) -> Vec<String> {
-    let keys = match (settings.keys.id(), &settings.keys.encryptor) {
-        (0, _) => "none".to_owned(),
-        (id, None) => format!("{id:08x}, unencrypted"),
-        (id, Some(_)) => format!("{id:08x}"),
-    };
+    let presence = |is_set: bool| if is_set { "set" } else { "none" };
 
     vec![
-        format!("--backup-recipients and --backup-auth-key-file: {keys}"),
+        format!("--backup-recipients: {}", presence(settings.keys.encryptor.is_some())),
+        format!("--backup-auth-key-file: {}", presence(settings.keys.auth.can_sign())),
+        format!("backup keys with the ID {:08x}", settings.keys.id()),
         format!("--backup-interval: {:?}", settings.interval),
         format!("--backup-snapshot-interval: {:?}", settings.snapshot_interval),
         format!("--backup-retention: {:?}", settings.retention),
