@@ -28,8 +28,7 @@ pub(super) fn gzip(plain: &[u8]) -> Vec<u8> {
     encoder.finish().expect("writing to memory succeeds")
 }
 
-/// Starts a member with authentication, and adds a second one that never responds.
-async fn start_with_auth_and_no_quorum(dir: &TempDir) -> (Server, TcpListener) {
+async fn start_with_auth(dir: &TempDir) -> Server {
     let server = limited(dir).with_flags(&["--bcrypt-cost=4"]).start();
     let client = Wire::connect(&server.client_url()).await;
     let user = pb::AuthUserAddRequest {
@@ -45,7 +44,12 @@ async fn start_with_auth_and_no_quorum(dir: &TempDir) -> (Server, TcpListener) {
     ] {
         client.bytes(path, request.into(), &[]).await.expect(path);
     }
+    server
+}
 
+/// Adds a second member, which never responds.
+async fn remove_quorum(server: &Server) -> TcpListener {
+    let client = Wire::connect(&server.client_url()).await;
     let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
     let login = client.bytes("/etcdserverpb.Auth/Authenticate", login.encode_to_vec().into(), &[]);
     let token = pb::AuthenticateResponse::decode(login.await.unwrap()).unwrap().token;
@@ -57,7 +61,7 @@ async fn start_with_auth_and_no_quorum(dir: &TempDir) -> (Server, TcpListener) {
         .bytes("/etcdserverpb.Cluster/MemberAdd", add.into(), &[("token", &token)])
         .await
         .unwrap();
-    (server, peer)
+    peer
 }
 
 fn assert_within_budget(server: &Server) {
@@ -69,7 +73,7 @@ fn assert_within_budget(server: &Server) {
 async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("large-token");
-    let (server, _peer) = start_with_auth_and_no_quorum(&dir).await;
+    let server = start_with_auth(&dir).await;
     let before = server.memory_peak_kib();
     let client = Wire::connect(&server.client_url()).await;
 
@@ -86,9 +90,8 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
 
     for (position, mut stream) in streams.into_iter().enumerate() {
         if let Err(status) = stream.next::<pb::LeaseKeepAliveResponse>().await {
-            // A keepalive's own deadline or the loss of the leader may end that wait first.
-            let endings = ["etcdserver: request timed out", "etcdserver: no leader"];
-            let is_late = position > 0 && endings.contains(&status.message());
+            // A keepalive's own deadline closely follows the end of that wait, and may fire first.
+            let is_late = position > 0 && status.message() == "etcdserver: request timed out";
             assert!(is_late || status.message() == "etcdserver: invalid auth token", "{status}");
         }
     }
@@ -103,7 +106,8 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
 async fn canceled_transactions_release_their_memory() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::new("decoded-txns");
-    let (server, _peer) = start_with_auth_and_no_quorum(&dir).await;
+    let server = start_with_auth(&dir).await;
+    let _peer = remove_quorum(&server).await;
     let txn = gzip(&b"\x12\x00".repeat(1_000_000));
     let mut connection = RawConnection::open(&server.client_address());
     let mut is_refused = false;
