@@ -31,9 +31,9 @@ pub fn load(file: Option<PathBuf>, home: &Path, named: Option<&str>) -> Result<S
 
     let settings = match parse(text, profile).map_err(failed)? {
         Some(settings) => settings,
-        None if named.is_none() => Settings::new(),
+        None if named.is_none() && (is_default_file || text.is_empty()) => Settings::new(),
         None => {
-            let problem = format!("found no profile [{profile}]; correct or unset AWS_PROFILE");
+            let problem = format!("found no profile [{profile}]; correct AWS_PROFILE or the file");
             return Err(failed(problem));
         }
     };
@@ -140,7 +140,8 @@ mod tests {
         let home = dir.path();
 
         assert_eq!(load(None, home, None), Ok(Vec::new()));
-        assert_eq!(load_bytes(b"[prod]\nkey=secret", None), Ok(Vec::new()));
+        assert_eq!(load_bytes(b"", None), Ok(Vec::new()));
+        assert!(load_bytes(b"[prod]\nkey=secret", None).is_err());
 
         assert!(load(None, home, Some("prod")).is_err());
         assert!(load(Some(home.join("missing")), home, None).is_err());
