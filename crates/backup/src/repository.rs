@@ -436,7 +436,8 @@ async fn download_part(
     path: Path,
     range: Range<u64>,
 ) -> object_store::Result<Bytes> {
-    let mut received = Vec::new();
+    let len = (range.end - range.start) as usize;
+    let mut received = Vec::with_capacity(len);
 
     loop {
         let before = received.len();
@@ -453,7 +454,7 @@ async fn download_part(
             result = chunk.map(|chunk| received.extend_from_slice(&chunk));
         }
 
-        let is_complete = received.len() as u64 == range.end - range.start;
+        let is_complete = received.len() == len;
         match result {
             Err(_) if received.len() > before && !is_complete => {}
             Err(error) if !is_complete => return Err(error),

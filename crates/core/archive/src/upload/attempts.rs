@@ -1,6 +1,6 @@
 //! Tells a leader's own uploads from those of a clone of its machine, which leads the same term.
 
-use crate::{Inventory, Object};
+use crate::{Inventory, Object, Timeline};
 use api::Term;
 use std::collections::BTreeSet;
 
@@ -31,15 +31,16 @@ impl Attempts {
         }
     }
 
-    /// Keeps a clone's object in every later `inventory` that has its timeline. Later listings skip
-    /// it, and the rest of the timeline could then pass as proof for a link.
-    pub fn keep_evidence(&mut self, inventory: &mut Inventory) {
+    /// Keeps a clone's object from the leader's `own` timeline in every later `inventory`. Later
+    /// listings skip it, and the rest of the timeline could then pass as proof for a link.
+    pub fn keep_evidence(&mut self, own: Option<Timeline>, inventory: &mut Inventory) {
         self.by_clone.take_if(|object| !inventory.catalogs.contains_key(&object.timeline));
 
-        match self.by_clone {
-            Some(object) => inventory.insert(object),
-            None => self.by_clone = inventory.objects().find(|object| self.is_by_clone(object)),
+        if let Some(object) = self.by_clone {
+            return inventory.insert(object);
         }
+        let mut objects = inventory.objects().filter(|object| Some(object.timeline) == own);
+        self.by_clone = objects.find(|object| self.is_by_clone(object));
     }
 
     /// Returns whether another process has uploaded `object` as the leader of this term.

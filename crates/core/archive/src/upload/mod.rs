@@ -213,7 +213,7 @@ impl Uploader {
             clock: None,
             uptime: None,
 
-            term: Term(0),
+            term: base.term,
             led_term: Term(0),
             attempts: Attempts::default(),
             is_leader: false,
@@ -347,7 +347,8 @@ impl Uploader {
         let Descent { standing, records, .. } = &self.descent;
         let lacks_links = self.is_leader && !records.is_empty();
         let is_tip = matches!(standing, Standing::Sole | Standing::Shared) && !lacks_links;
-        let is_broken = self.stored.has_stranded_objects() || self.stored.has_doubt();
+        let has_doubt = self.is_leader && self.stored.has_doubt();
+        let is_broken = self.stored.has_stranded_objects() || has_doubt;
         let is_complete = !is_broken && !self.descent.needs_announcement;
         let restorable = if is_tip && is_complete { self.stored.restorable() } else { None };
 

@@ -171,7 +171,7 @@ impl Uploader {
         self.listed_start = self.buffer.start();
         let resized = self.stored.complete(&mut listing);
         self.doubt_strangers(&listing);
-        self.attempts.keep_evidence(&mut listing.inventory);
+        self.attempts.keep_evidence(self.descent.timeline, &mut listing.inventory);
         self.update_descent(now, &listing);
         self.update_stored(&listing, resized);
 
@@ -252,11 +252,11 @@ impl Uploader {
         let term_start = facts.terms.last().map_or(0, |span| span.first.0);
         let released = term_start + 1..self.buffer.start();
 
-        let is_uploading = self.schedule.running.contains(&TaskKind::Snapshot);
+        // `Attempts` accounts for the leader's objects.
         let objects = catalog.into_iter().flat_map(|catalog| &catalog.objects);
         let incomparable = objects.filter(|object| {
-            let may_be_own = object.is_snapshot() && is_uploading || object.kind == Kind::Mark;
-            released.contains(&object.end.position) && !may_be_own
+            let is_by_follower = !object.is_by_leader && object.kind != Kind::Mark;
+            is_by_follower && released.contains(&object.end.position)
         });
         self.stored.doubt_unknown(incomparable.map(|object| object.end));
     }
@@ -298,7 +298,9 @@ impl Uploader {
         self.awaits_comparison =
             is_unconfirmed && now.monotonic_ms < self.leads_since_ms + VERDICT_MS;
 
-        if let Err(error) = self.check_keys(&listing.inventory, &descent.log) {
+        if descent.timeline.is_some()
+            && let Err(error) = self.check_keys(&listing.inventory, &descent.log)
+        {
             descent = Descent { timeline: None, log: descent.log, ..Descent::default() };
             if self.is_leader {
                 self.report(now, TaskKind::Snapshot, error);

@@ -454,3 +454,14 @@ fn leader_change_causes_no_snapshot() {
     cluster.run(90);
     assert_eq!(cluster.catalog().snapshots().count(), 1);
 }
+
+#[test]
+fn new_leader_beside_a_rival_with_keys_gives_its_term_a_hash() {
+    let rival = Object { is_encrypted: true, ..super::snapshot(super::timeline(99), 5) };
+    let store = super::store(&[rival], &[]);
+    let mut uploader = Uploader::new(config(0), super::point(1));
+    let at = At { point: Point { term: Term(3), ..super::point(1) }, ..At::idle(1) };
+
+    uploader.set_leader(at.now(), true);
+    assert!(run_tasks(&mut uploader, &at, &store).contains(&TaskKind::Put));
+}
