@@ -68,6 +68,9 @@ impl World {
         if self.rng.one_in(3) {
             self.begin("all clocks step");
             self.all_clocks_step()?;
+        } else if self.flags.config.retention_ms > 0 && self.rng.one_in(8) {
+            self.begin("all clocks jump ahead");
+            self.all_clocks_jump_ahead()?;
         }
         Ok(())
     }
@@ -283,6 +286,21 @@ impl World {
 
         self.production().clock_offset_ms = 0;
         self.run_up_to(15_000)
+    }
+
+    /// Moves all clocks a year ahead just before the uploaders read the store's again, ten minutes
+    /// after their start. Only their uptime then keeps retention from deleting too much.
+    fn all_clocks_jump_ahead(&mut self) -> Result<(), String> {
+        self.unknowable = 0..u64::MAX;
+        self.restart_in_place();
+        self.write_every = 0;
+        self.run_for(540_000)?;
+        self.write_every = 10;
+        self.run_for(55_000)?;
+
+        self.store_offset_ms = YEAR_MS;
+        self.production().clock_offset_ms = YEAR_MS;
+        self.run_for(40_000)
     }
 
     /// Makes the store's clock wrong together with the uploaders', and restarts those, so that no
