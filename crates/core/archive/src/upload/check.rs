@@ -64,8 +64,8 @@ impl Checker<'_> {
         self.read(sample)
     }
 
-    /// Returns whether `snapshot` is damaged. Trusts the store with a large one, unless it `is_last`,
-    /// so that the latest state will depend on it alone.
+    /// Returns whether `snapshot` is damaged. Trusts the store with a large one, unless it
+    /// `is_last`, so that the latest state will depend on it alone.
     pub fn is_damaged(&self, snapshot: Object, is_last: bool) -> Result<bool, Error> {
         if self.store.is_metered() && snapshot.size > SAMPLE_BYTES && !is_last {
             return Ok(false);

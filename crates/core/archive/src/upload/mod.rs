@@ -69,7 +69,7 @@ pub struct Config {
     pub key_id: u32,
     /// Whether the uploader encrypts, or an operator has turned that off explicitly.
     pub may_follow_encrypted: bool,
-    /// The same for authentication.
+    /// Whether the uploader signs its objects, or an operator has turned that off explicitly.
     pub may_follow_signed: bool,
     /// Time between two change files, in milliseconds.
     pub interval_ms: u64,
