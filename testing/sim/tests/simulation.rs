@@ -55,6 +55,33 @@ fn clusters_recover_from_operator_procedures() {
     }
 }
 
+/// Two members are restored while the third runs Go etcd. Old files are then copied over each.
+#[test]
+fn dispute_does_not_outlive_the_data_that_it_was_about() {
+    use driver::procedure::Implementation::{Go, Oxetcd};
+    use driver::procedure::{ALL, CopiedFirst, Files, Procedure, Step::*};
+
+    let copies = ALL.map(|m| Copy(m, CopiedFirst::WalSegments));
+    let restores = [Restore(2, Go, Files::SnapAndWal), Restore(0, Oxetcd, Files::SnapAndWal)];
+    let overlay = |m| [Write, Kill(m), PutBack(m, Files::Overlay), Start(m)];
+    let steps = [
+        &[Write, Save][..],
+        &[ALL.map(Stop), copies, ALL.map(Start)].concat(),
+        &[Write, Kill(1), Switch(1, Go), Start(1), Write, Kill(2), Kill(0)],
+        &restores,
+        &[Start(2), Start(0), Write],
+        &[ALL.map(Stop), ALL.map(|m| Switch(m, Oxetcd)), ALL.map(Start)].concat(),
+        &[overlay(2), overlay(0), overlay(1)].concat(),
+        &[Write],
+    ];
+
+    let procedure = Procedure { steps: steps.concat(), is_sound: false };
+    for seed in 0..12 {
+        let result = sim::disaster::run_script(seed, &procedure, seed % 2 == 0);
+        result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+}
+
 #[test]
 fn hostile_tenant_harms_only_itself() {
     for seed in 0..2 {

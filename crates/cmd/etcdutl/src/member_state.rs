@@ -85,7 +85,8 @@ impl MemberState {
         }
 
         let data = DataFiles::new(identity, &snapshot, &log, applied);
-        let (provenance, _) = data.load_provenance(&disk, &layout).map_err(Exit::error)?;
+        let stored = Provenance::load(&disk, &layout).map_err(Exit::error)?;
+        let (provenance, _) = data.reconcile_stored(stored, &disk, &layout).map_err(Exit::error)?;
 
         // The WAL, the provenance and the quarantine marker can each show that entries were lost.
         let has_lost_records =

@@ -51,18 +51,21 @@ pub use consensus::install::db_snapshot_name;
 pub use consensus::outgoing_snapshots::{RELEASE_DELAY_MS, RELEASE_ENTRIES};
 pub use consensus::peers::PeerMessage;
 
-pub use integrity::evidence::{Agreement, Divergence, Evidence};
+pub use integrity::evidence::{Dispute, Divergence, Evidence, Voters};
 pub use integrity::floor::{Floor, LogEnd};
 pub use integrity::history::{Difference, History, Relation, TERM_STARTS_MAX};
 pub use integrity::provenance::{Fence, Provenance};
-pub use integrity::reconcile::{DataFiles, Fit};
+pub use integrity::reconcile::{DataFiles, Fit, Handling};
+pub use integrity::tally::Tally;
 pub use integrity::terms::TermSpan;
 pub use integrity::verify::Verify;
 pub use integrity::wait::Wait;
 pub use integrity::{corruption, format, status};
 
-pub use lifecycle::boot::{self, BootConfig, InitialCluster, InitialMember, Joined};
-pub use membership::{join, v2};
+pub use lifecycle::boot::{self, BootConfig, Booted};
+pub use lifecycle::bootstrap::{InitialCluster, InitialMember, Joined};
+pub use lifecycle::decision;
+pub use membership::{join, moves, v2};
 pub use recovery::{repair, restore};
 
 pub use reads::watch_access::WatchAccess;

@@ -98,6 +98,9 @@ pub struct Member<T> {
     /// See [`MemberStatus::recovered_from`](crate::status::MemberStatus::recovered_from).
     pub(crate) recovered_from: Option<api::LogPosition>,
     pub(crate) recovered_lineage: api::Lineage,
+    pub(crate) start_decision: Option<crate::decision::Decision>,
+    pub(crate) peer_flags: crate::moves::PeerFlags,
+    pub(crate) move_state: crate::moves::MoveState,
     pub(crate) disk_monitor: disk_monitor::DiskMonitor,
     pub(crate) snapshot_check: snapshot_check::SnapshotCheckState,
     pub(crate) deferred_syncs: wal_sync::DeferredSyncs,
@@ -188,6 +191,7 @@ impl<T> Member<T> {
         self.forget_silent_leader();
 
         self.tick_auto_membership();
+        self.tick_moves();
         self.tick_membership();
         self.complete_transfers();
         self.priority.tick(context!(self));

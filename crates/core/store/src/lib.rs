@@ -79,7 +79,7 @@ pub use published::Published;
 pub use schema::{FORMER_TERMS, RESTORED_FROM};
 pub use sizes::StoredSize;
 pub use space::Reclaim;
-pub use store::{Flush, Options, REVISION_MAX, Store};
+pub use store::{Flush, Options, REVISION_MAX, Store, Writer};
 pub use store::{read_changing_pages, read_commit_id, read_consistent_index};
 pub use v2::v2_snapshot_json;
 pub use v2_data::V2Data;

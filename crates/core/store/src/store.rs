@@ -573,10 +573,19 @@ impl Store {
         self.db.set_writer_tag(writer_tag(identity.member_id));
     }
 
-    /// Returns whether the last commit was made by another member than `member_id`, or by another
-    /// program. That is unknown without page checksums. Call it before [`Store::set_identity`].
-    pub fn has_foreign_writer(&self, member_id: MemberId) -> bool {
-        self.db.writer_tag().is_some_and(|tag| tag != writer_tag(member_id))
+    /// Returns who made the last commit, as seen by the member `member_id`. Without page checksums,
+    /// it is [`Writer::Own`]. Call it before [`Store::set_identity`].
+    pub fn last_writer(&self, member_id: MemberId) -> Writer {
+        match self.db.writer_tag() {
+            Some(0) => Writer::Program,
+            Some(tag) if tag != writer_tag(member_id) => Writer::Peer,
+            _ => Writer::Own,
+        }
+    }
+
+    /// Returns the last applied entry. Its term is 0 in a database from before etcd 3.5.
+    pub fn consistent_position(&self) -> api::LogPosition {
+        api::LogPosition { term: self.state.term, index: self.state.index }
     }
 
     /// See [`Db::has_recomputed_checksums`].
@@ -910,6 +919,16 @@ impl Store {
         self.state.backend.view = self.db.view();
         self.file = FileSize::of(&self.db);
     }
+}
+
+/// The origin of a backend commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Writer {
+    Own,
+    /// Another oxetcd member.
+    Peer,
+    /// Go etcd, or an offline tool.
+    Program,
 }
 
 /// Returns the tag that marks the commits of a member. It is never 0, which is Go etcd's.

@@ -4,12 +4,11 @@
 //! data, the text is [`NO_DATA`]. Other joining processes can thus tell it from a member that is
 //! down, which they must do before they bootstrap a cluster.
 
-use crate::check::{CLUSTER_ID, PEER_URLS, parse_hex};
+use crate::check::PEER_URLS;
 use crate::integrity::{STATUS, status_response};
 use crate::io::{Acceptor, BoxedIo};
 use crate::serve::error;
 use crate::url::Url;
-use api::ClusterId;
 use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode};
 use hyper::body::Incoming;
@@ -41,7 +40,7 @@ pub struct StartupServer {
     status: Bytes,
     has_data: bool,
     slots: Semaphore,
-    callers: Mutex<BTreeSet<(ClusterId, String)>>,
+    callers: Mutex<BTreeSet<String>>,
 }
 
 impl StartupServer {
@@ -51,15 +50,9 @@ impl StartupServer {
         StartupServer { status, has_data, slots, callers: Mutex::default() }
     }
 
-    /// Returns the peer URLs of the members of `cluster` that have sent raft requests to this port.
-    /// `None` selects all clusters.
-    pub fn callers(&self, cluster: Option<ClusterId>) -> Vec<String> {
-        let callers = self.callers.lock();
-        callers
-            .iter()
-            .filter(|(id, _)| cluster.is_none_or(|own| *id == own))
-            .map(|(_, url)| url.clone())
-            .collect()
+    /// Returns the peer URLs of the members that have sent raft requests to this port.
+    pub fn callers(&self) -> BTreeSet<String> {
+        self.callers.lock().clone()
     }
 
     /// Responds to one request on a new connection.
@@ -95,12 +88,11 @@ impl StartupServer {
     }
 
     fn record_caller(&self, headers: &HeaderMap) {
-        let text = |name| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default();
-        let Some(cluster) = parse_hex(text(CLUSTER_ID)) else { return };
+        let text = headers.get(PEER_URLS).and_then(|v| v.to_str().ok()).unwrap_or_default();
 
         let mut callers = self.callers.lock();
-        let urls = text(PEER_URLS).split(',').filter(|url| Url::parse(url).is_ok());
+        let urls = text.split(',').filter(|url| Url::parse(url).is_ok());
         let free = CALLERS_MAX - callers.len();
-        callers.extend(urls.take(free).map(|url| (ClusterId(cluster), url.to_owned())));
+        callers.extend(urls.take(free).map(str::to_owned));
     }
 }

@@ -49,7 +49,7 @@ pub use cork::{Cork, Corked, cork};
 pub use errors::{alert, format_error, format_time};
 pub use files::{Stamp, read_file, stamp};
 pub use limiter::{Evicted, HandshakeLimiter};
-pub use material::read_cert_summary;
+pub use material::{check_cert_host, read_cert_summary};
 pub use self_signed::{SelfSignedCert, self_signed_cert, self_signed_pem};
 pub use server::{Rejected, Server, ServerStream, peer_cert_names};
 pub use settings::{Pem, Settings, Version};

@@ -281,3 +281,12 @@ pub fn read_cert_summary(file: &str) -> Result<CertSummary, String> {
     let (leaf, _) = read_chain(Input::File(file))?;
     Ok(leaf.summary())
 }
+
+/// Checks that the first certificate in a PEM file is valid for `host`.
+///
+/// # Errors
+/// It is not, or the file is unreadable or does not start with a valid certificate.
+pub fn check_cert_host(file: &str, host: &str) -> Result<(), String> {
+    let (leaf, _) = read_chain(Input::File(file))?;
+    leaf.verify_hostname(host)
+}

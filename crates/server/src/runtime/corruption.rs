@@ -36,6 +36,7 @@ const NO_MAJORITY: [MemberId; 1] = [MemberId::NONE];
 pub struct Checker {
     member_id: MemberId,
     cluster_id: ClusterId,
+    moves: member::moves::Moves,
     client: PeerClient,
     runtime: Runtime,
     /// How long one peer may take to respond.
@@ -52,6 +53,7 @@ impl Checker {
     /// The tokio runtime could not be created.
     pub fn new(
         Identity { member_id, cluster_id }: Identity,
+        moves: member::moves::Moves,
         connector: Arc<dyn Connector>,
         timeout: Duration,
     ) -> Result<Checker, Fatal> {
@@ -60,7 +62,7 @@ impl Checker {
             .build()
             .map_err(|e| Fatal::Io(format!("cannot start the corruption checker: {e}")))?;
         let client = PeerClient::new(connector, timeout, timeout);
-        Ok(Checker { member_id, cluster_id, client, runtime, timeout })
+        Ok(Checker { member_id, cluster_id, moves, client, runtime, timeout })
     }
 
     /// Compares this member's data with its peers' before it starts serving.
@@ -170,8 +172,9 @@ impl Checker {
     /// Returns the peers' hashes at the revision of `local`, except those of replicas. A replica
     /// whose hash differs is only logged.
     async fn fetch_all(&self, applied: &Applied, local: KvHash) -> PeerHashes {
-        let peers = applied
-            .members()
+        let peers = self
+            .moves
+            .dialed(applied.members())
             .into_iter()
             .filter(|m| MemberId(m.id) != self.member_id && !m.peer_ur_ls.is_empty());
 

@@ -134,7 +134,7 @@ fn is_tls_rejection(url: &Url, error: &PeerError) -> bool {
 
 /// Fetches the server version of every member, including this one.
 async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Option<String>> {
-    let members = shared.applied.load().members();
+    let members = shared.dialed_members();
     let responses = query_members(members, client, |client, url| async move {
         Ok(rafthttp::versions(&client, &url).await?.server)
     });
@@ -155,7 +155,7 @@ pub async fn status(client: &PeerClient, url: &Url) -> Result<Option<PeerStatus>
 /// Fetches the statuses of the peers that provide one.
 async fn statuses(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, PeerStatus> {
     let local_id = shared.applied.load().header().member_id;
-    let mut peers = shared.applied.load().members();
+    let mut peers = shared.dialed_members();
     peers.retain(|member| member.id != local_id);
 
     let responses =
@@ -219,7 +219,7 @@ impl Sender {
 
     /// Returns the peer URLs of a member, or none if it is unknown.
     pub fn peer_urls(&self, id: MemberId) -> Vec<Url> {
-        let members = self.shared.applied.load().members();
+        let members = self.shared.dialed_members();
         let urls = members.iter().filter(|member| member.id == id.0).flat_map(|m| &m.peer_ur_ls);
         Url::parse_list(urls.map(String::as_str)).unwrap_or_default()
     }

@@ -5,10 +5,13 @@
 use super::clock::Clock;
 use super::forward;
 use super::handler::Handler;
+use super::join::peer_urls::Addresses;
 use super::responder::Responder;
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
-use api::pb::oxetcdpb::{BackupView, Inspection, InspectionDetails, PeerLink, PeerProcess};
+use api::pb::oxetcdpb::{
+    BackupView, Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation,
+};
 use api::{Error, MemberId};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -66,6 +69,7 @@ pub struct Inspector {
     clock: Clock,
     event_log: Mutex<EventLog>,
     backup_url: String,
+    addresses: Addresses,
     /// Why the latest backup task failed, unless the backup has recovered since.
     backup_error: Mutex<Option<String>>,
     backup_view: Mutex<Option<BackupView>>,
@@ -77,11 +81,12 @@ pub struct Inspector {
 }
 
 impl Inspector {
-    pub fn new(clock: Clock, backup_url: String) -> Inspector {
+    pub fn new(clock: Clock, backup_url: String, addresses: Addresses) -> Inspector {
         Inspector {
             clock,
             event_log: Mutex::default(),
             backup_url,
+            addresses,
             backup_error: Mutex::default(),
             backup_view: Mutex::default(),
             probes: Cached::default(),
@@ -139,7 +144,8 @@ pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
 
     let probes = inspector.probes.get(probe_peers(handler));
     let details = async { if with_details { Some(details(handler).await) } else { None } };
-    let (mut peers, details) = tokio::join!(probes, details);
+    let relocation = timeout(PART_TIMEOUT, relocation(handler));
+    let (mut peers, details, relocation) = tokio::join!(probes, details, relocation);
 
     let backup_error = inspector.backup_error.lock().clone().unwrap_or_default();
     let now_ms = inspector.clock.now_ms();
@@ -157,7 +163,16 @@ pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
         details,
         backup_url,
         backup,
+        relocation: relocation.ok().flatten(),
     }
+}
+
+async fn relocation(handler: &Handler) -> Option<Relocation> {
+    let id = handler.identity.member_id;
+    let own = handler.shared.applied.load().members().into_iter().find(|m| m.id == id.0)?;
+
+    let is_readdressed = handler.shared.moves.pending(id, &own.peer_ur_ls).is_some();
+    handler.shared.inspector.addresses.relocation(&own.peer_ur_ls, is_readdressed).await
 }
 
 /// Inspects member `id` through its peer port.
@@ -165,7 +180,7 @@ pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
 /// # Errors
 /// The member does not exist, is unreachable, runs Go etcd or refuses.
 pub async fn of_peer(shared: &Shared, id: MemberId) -> Result<Inspection, Error> {
-    let members = shared.applied.load().members();
+    let members = shared.dialed_members();
     let peer = members.iter().find(|member| member.id == id.0).ok_or(Error::MemberNotFound)?;
     let client = PeerClient::new(shared.credentials.connector.clone(), PART_TIMEOUT, PEER_TIMEOUT);
 
@@ -239,7 +254,7 @@ async fn status(handler: &Handler) -> Option<pb::StatusResponse> {
 
 /// Connects to each peer, with the TLS files as they are now.
 async fn probe_peers(handler: &Handler) -> Vec<PeerLink> {
-    let mut peers = handler.shared.applied.load().members();
+    let mut peers = handler.shared.dialed_members();
     peers.retain(|peer| peer.id != handler.identity.member_id.0);
 
     // A new client has no connection to reuse.

@@ -11,7 +11,7 @@
 
 mod automatic;
 mod discovery;
-mod peer_urls;
+pub mod peer_urls;
 mod remote_cluster;
 mod remote_peers;
 mod srv;
@@ -27,6 +27,7 @@ pub mod decoders {
 
 use crate::config::{self, Config, Url, UrlsMap};
 use client::dns;
+use member::moves::PeerFlags;
 use member::{Action, InitialCluster, InitialMember, Joined, Member};
 use rafthttp::{Connector, MemberInfo};
 use remote_peers::RemotePeers;
@@ -76,8 +77,19 @@ pub fn finish<T>(config: &Config, changes: OwnChanges, member: &mut Member<T>) {
         member.record_action(Action::Rejoin);
     }
 
-    let id = member.identity().member_id;
-    peer_urls::warn_of_mismatch(config, id, &member.applied().members());
+    // Operators often drop the `--initial-*` flags after the first start.
+    let advertised = &config.initial_advertise_peer_urls;
+    let is_set = *advertised != Config::default().initial_advertise_peer_urls;
+    let has_list = is_set && config.join.is_empty();
+    let listed = if has_list { config::initial_members(config).ok() } else { None };
+    let token = &config.initial_cluster_token;
+    let configured = listed.map(|urls_map| InitialCluster::listed(&config.name, &urls_map, token));
+
+    member.set_peer_flags(PeerFlags {
+        cluster_id: configured.map(|cluster| cluster.cluster_id),
+        advertised_urls: is_set.then(|| url_strings(advertised)),
+    });
+    peer_urls::warn_of_mismatch(config, member);
 }
 
 /// Resolves the bootstrap flags, contacting peers through `connector`. The result matters only for

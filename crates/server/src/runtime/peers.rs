@@ -205,7 +205,8 @@ impl Peers {
     /// Adds, updates and removes transport peers to match the membership in `applied`.
     pub fn sync_members(&mut self, applied: &Applied) {
         let Some(transport) = &self.transport else { return };
-        let members = applied.members().into_iter().filter(|m| MemberId(m.id) != self.local_id);
+        let members = self.shared.moves.dialed(applied.members());
+        let members = members.into_iter().filter(|m| MemberId(m.id) != self.local_id);
         let current: BTreeMap<MemberId, Vec<String>> =
             members.map(|m| (MemberId(m.id), m.peer_ur_ls)).collect();
 

@@ -7,58 +7,55 @@ use crate::config::Config;
 use member::incoming::SyncedSnapshot;
 use member::repair::{Peers, Repair, RepairStep};
 use member::status::{DatabaseRequest, MemberStatus};
-use member::{Action, BootConfig, Fatal, Member, WalWriter};
+use member::{BootConfig, Booted, Fatal};
 use rafthttp::{Connector, PeerClient, Url};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tracing::warn;
 
 /// Timeout for connecting to a peer, and for fetching its status.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a peer may take for each part of its database. The first waits for a backend flush.
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A member that has started, with its WAL writer and the warnings to log.
-pub type Booted = (Member<Responder>, WalWriter, Vec<String>);
-
 /// How a repair has ended.
 pub enum Outcome {
-    Booted(Box<Booted>),
+    Booted(Box<Booted<Responder>>),
     /// The member has no data any more, and must join its cluster again.
     SetAside,
     /// The process was asked to stop.
     Stopped,
 }
 
-/// Begins the repair of the member `boot`.
+/// Begins the repair of the member `boot`, whose start has failed with `error`.
 ///
 /// # Errors
 /// The operating system provided no random bytes.
-pub fn begin(config: &Config, boot: &BootConfig, clock: Clock) -> Result<Repair, Fatal> {
+pub fn begin(
+    config: &Config,
+    boot: &BootConfig,
+    error: Fatal,
+    clock: Clock,
+) -> Result<Repair, Fatal> {
     let mut secret = [0; 16];
     getrandom::fill(&mut secret)
         .map_err(|e| Fatal::Io(format!("failed to get a random seed from the OS: {e}")))?;
 
-    Ok(Repair::new(boot.clone(), clock.now_ms(), secret, super::join::is_automatic(config)))
+    Ok(Repair::new(boot.clone(), error, clock.now_ms(), secret, super::join::is_automatic(config)))
 }
 
-/// Alternates between a step of `repair` and an attempt to start, whose first has failed with
-/// `error`.
+/// Alternates between a step of `repair` and an attempt to start.
 ///
 /// # Errors
 /// The repair could not proceed for too long, or the disk failed.
 pub fn run(
-    repair: &Repair,
+    mut repair: Repair,
     boot: &BootConfig,
     connector: &Arc<dyn Connector>,
     clock: Clock,
-    mut error: Fatal,
 ) -> Result<Outcome, Fatal> {
-    warn!(reason = error.cause(), "this member cannot start; trying to repair it");
-
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -68,8 +65,6 @@ pub fn run(
     let pause = Duration::from_millis(boot.member.tick_ms * boot.member.election_ticks);
 
     let mut peers = Peers::new();
-    let mut actions_taken = Vec::new();
-    let mut logged_obstacle = String::new();
     loop {
         // Find out which peers are running.
         let query = query_all(&client, repair.peer_urls(&peers));
@@ -78,61 +73,26 @@ pub fn run(
         };
         peers = responses;
 
-        // Take the next step. It yields the action taken, or the obstacle that prevented one.
-        let progress = match repair.next_step(clock.now_ms(), &error, &peers)? {
+        let has_progressed = match repair.next_step(clock.now_ms(), &peers)? {
             RepairStep::Rejoin => return Ok(Outcome::SetAside),
-            RepairStep::Restart => Ok(Action::RepairWal),
-            RepairStep::Wait(obstacle) => Err(obstacle),
+            RepairStep::Restart => true,
+            RepairStep::Wait(_) => false,
             RepairStep::Download(request, sources) => {
-                let attempt = replace_backend(repair, &client, &request, &sources, &error);
+                let attempt = replace_backend(&mut repair, &client, &request, &sources, clock);
                 let Some(result) = runtime.block_on(lifecycle.unless_stopped(attempt)) else {
                     return Ok(Outcome::Stopped);
                 };
-                result?.map(|()| Action::Resync)
+                result?
             }
         };
 
-        // Record the action, or wait for the obstacle to clear.
-        match progress {
-            // A disk that damages each new file must not be filled with copies.
-            Ok(action) if actions_taken.contains(&action) => return Err(error),
-            Ok(action) => actions_taken.push(action),
-            Err(obstacle) if repair.is_overdue(clock.now_ms()) => {
-                return Err(repair.give_up(&error, &obstacle));
-            }
-            Err(obstacle) => {
-                if obstacle != logged_obstacle {
-                    warn!(status = obstacle, "waiting to repair this member");
-                    logged_obstacle = obstacle;
-                }
-
-                let is_running = lifecycle.sleep(pause);
-                if !is_running {
-                    return Ok(Outcome::Stopped);
-                }
-            }
+        if !has_progressed && !lifecycle.sleep(pause) {
+            return Ok(Outcome::Stopped);
         }
-
-        // Try to start again. A failure that can be repaired begins the next round.
-        error = match Member::boot(at_current_time(boot, clock)) {
-            Ok((mut member, wal, warnings)) => {
-                for action in actions_taken {
-                    member.record_action(action);
-                }
-                return Ok(Outcome::Booted(Box::new((member, wal, warnings))));
-            }
-            Err(e) if Repair::applies_to(&e) => e,
-            Err(e) => return Err(e),
-        };
+        if let Some(booted) = repair.start(clock.now_ms())? {
+            return Ok(Outcome::Booted(Box::new(booted)));
+        }
     }
-}
-
-/// Returns `boot` with its times advanced to now, from which the member's clock continues.
-fn at_current_time(boot: &BootConfig, clock: Clock) -> BootConfig {
-    let elapsed_ms = clock.now_ms() - boot.now_ms;
-    let now_ms = boot.now_ms + elapsed_ms;
-    let wall_ms = boot.wall_ms + elapsed_ms;
-    BootConfig { now_ms, wall_ms, ..boot.clone() }
 }
 
 /// Returns the running members at `urls`.
@@ -150,24 +110,24 @@ async fn query_all(client: &PeerClient, urls: BTreeSet<String>) -> Peers {
     tasks.join_all().await.into_iter().flatten().collect()
 }
 
-/// Installs the database of the first of `sources` that provides it. The inner error lists each
-/// source's failure, and the outer one is this member's own.
+/// Installs the database of the first of `sources` that provides it. Returns whether one has.
 async fn replace_backend(
-    repair: &Repair,
+    repair: &mut Repair,
     client: &PeerClient,
     request: &DatabaseRequest,
     sources: &[(&str, &MemberStatus)],
-    error: &Fatal,
-) -> Result<Result<(), String>, Fatal> {
+    clock: Clock,
+) -> Result<bool, Fatal> {
     let mut failures = Vec::new();
     for (url, source) in sources {
         match download(repair, client, request, url).await? {
-            Ok(database) => return repair.finish(database, source, error).map(Ok),
+            Ok(database) => return repair.finish(database, source).map(|()| true),
             Err(failure) => failures.push(format!("{url}: {failure}")),
         }
     }
 
-    Ok(Err(failures.join("; ")))
+    repair.wait(clock.now_ms(), &failures.join("; "))?;
+    Ok(false)
 }
 
 /// Saves the database of the peer at `url`. The inner error is the peer's, and the outer one is

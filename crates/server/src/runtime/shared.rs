@@ -43,6 +43,8 @@ pub struct Shared {
     pub stats: Mutex<stats::CoreStatus>,
     /// What the member reports to its peers.
     pub peer_status: Mutex<member::status::MemberStatus>,
+    /// The moves that were pending when the member started.
+    pub moves: member::moves::Moves,
     /// The state of continuous backup, if it is enabled.
     pub backup: Mutex<Option<metrics::BackupStats>>,
     /// The secret under which the backup names its states, for peers. It is empty if there is none.
@@ -56,6 +58,11 @@ pub struct Shared {
 }
 
 impl Shared {
+    /// Returns the members, with the peer URLs at which to dial them.
+    pub fn dialed_members(&self) -> Vec<api::pb::etcdserverpb::Member> {
+        self.moves.dialed(self.applied.load().members())
+    }
+
     /// Returns whether requests need a [`Tracker`](super::tracker::Tracker).
     pub fn tracks_requests(&self) -> bool {
         self.tenant_limits.is_some() || self.audit.is_some()

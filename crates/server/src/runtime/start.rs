@@ -307,7 +307,12 @@ fn check_member(
     events::booted(config, member, booting.elapsed());
 
     let connector = credentials.connector.clone();
-    let checker = Checker::new(member.identity(), connector, request_timeout(config))?;
+    let checker = Checker::new(
+        member.identity(),
+        member.moves().clone(),
+        connector,
+        request_timeout(config),
+    )?;
     if config.enabled(Gate::InitialCorruptCheck) && had_wal {
         checker.check_before_start(member.applied())?;
     }
@@ -324,6 +329,7 @@ fn shared_state(
     cpus: usize,
 ) -> Result<Shared, Fatal> {
     let timeout = request_timeout(config);
+    let addresses = join::peer_urls::Addresses::new(config, member.peer_flags().clone());
 
     Ok(Shared {
         tenant_limits: None,
@@ -342,9 +348,10 @@ fn shared_state(
         stats: Mutex::default(),
         backup_secret: Mutex::default(),
         peer_status: Mutex::new(member.peer_status()),
+        moves: member.moves().clone(),
         backup: Mutex::default(),
         is_peer_port_open: security::peer_port_exposure(config).is_some(),
-        inspector: super::inspection::Inspector::new(clock, config.backup_url.clone()),
+        inspector: super::inspection::Inspector::new(clock, config.backup_url.clone(), addresses),
         usage: Arc::default(),
         features: config.feature_gates.all().collect(),
         limits: Limits {
@@ -581,9 +588,9 @@ fn start_member(
     let booting = Instant::now();
     let (mut member, wal, warnings) = match Member::boot(boot.clone()) {
         Err(error) if has_wal && wants_repair(&boot, &error) => {
-            let plan = repair::begin(config, &boot, clock)?;
+            let plan = repair::begin(config, &boot, error, clock)?;
             let server = Arc::new(StartupServer::new(plan.status().encode().into(), true));
-            let run = || repair::run(&plan, &boot, connector, clock, error);
+            let run = || repair::run(plan, &boot, connector, clock);
             let outcome =
                 net::reject_peers_during(config, credentials, peer_listeners, Some(&server), run)?;
 

@@ -207,6 +207,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("floorLoweredByQuorum", "a member gives up on entries that an absent voter has"),
     ("floorCleared", "a member that gives up on some entries votes for any log"),
     ("emptyVoterAnswers", "a member gives up on entries that an unmounted volume has"),
+    ("emptyVoterIgnoresFloor", "an empty voter helps to elect a log below a peer's floor"),
+    ("disputeOutlivesData", "a dispute continues after the peer's backend was replaced"),
     ("staleProvenanceTrusted", "a provenance outlives the data that it describes"),
     ("rivalIgnored", "a member keeps serving although its cluster goes on without it"),
     ("readErrorIsPermanent", "a quarantine continues although the data is intact"),

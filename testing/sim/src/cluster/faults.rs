@@ -475,7 +475,7 @@ impl World {
                 Ok(())
             }
             Err(e) if node.may_need_repair && member::repair::Repair::applies_to(&e) => {
-                self.repair(id, &e)
+                self.repair(id, e)
             }
             Err(e) if node.has_injected_corruption => {
                 self.log_event(|| format!("{id:x}: refused to start on corrupted data: {e}"));

@@ -149,12 +149,9 @@ impl World {
             name: None,
             peer_urls,
             initial,
-            restores: false,
-            former_members: Vec::new(),
-            former_learner_urls: Vec::new(),
             may_replace: true,
             max_learners: MAX_LEARNERS,
-            needs_spare_slot: false,
+            ..Joiner::default()
         });
     }
 

@@ -122,7 +122,7 @@ impl World {
 
     /// Takes the next step for a member that cannot start because of `error`: requests a peer's
     /// database, or installs it.
-    pub(super) fn repair(&mut self, id: u64, error: &Fatal) -> Result<(), String> {
+    pub(super) fn repair(&mut self, id: u64, error: Fatal) -> Result<(), String> {
         let crash = self.random_crash_mode();
         self.queue.schedule(500_000, Event::Restart(id, crash));
 
@@ -130,27 +130,27 @@ impl World {
         if node.repair.is_none() {
             let boot = node.boot_config(self.queue.now_us(), &mut self.rng, &self.plan);
             let secret = u128::from(self.rng.next_u64()).to_le_bytes();
-            node.repair = Some(Repair::new(boot, 0, secret, true));
+            node.repair = Some(Repair::new(boot, error, 0, secret, true));
         }
 
         let download = node.download.take();
         match download {
-            Some(download) => self.install_database(id, &download, error)?,
-            None => self.request_database(id, error)?,
+            Some(download) => self.install_database(id, &download)?,
+            None => self.request_database(id)?,
         }
 
         self.nodes[&id].disk.crash_now();
         Ok(())
     }
 
-    fn request_database(&mut self, id: u64, error: &Fatal) -> Result<(), String> {
+    fn request_database(&mut self, id: u64) -> Result<(), String> {
         let statuses = self.peer_statuses(id).into_values().filter_map(PeerStatus::into_running);
         let peers: Peers = statuses.map(|status| (status.id().to_string(), status)).collect();
 
-        let node = &self.nodes[&id];
+        let node = self.nodes.get_mut(&id).expect("the node exists");
         let responder = Responder::Resync { from: id, incarnation: node.incarnation };
-        let repair = node.repair.as_ref().expect("the repair has begun");
-        match repair.next_step(0, error, &peers) {
+        let repair = node.repair.as_mut().expect("the repair has begun");
+        match repair.next_step(0, &peers) {
             Ok(RepairStep::Download(request, sources)) => {
                 let (_, source) = &sources[0];
                 let input = Input::DatabaseRequest { responder, request };
@@ -166,12 +166,7 @@ impl World {
     }
 
     /// Installs `download`. Half of the installations are interrupted by a crash.
-    fn install_database(
-        &mut self,
-        id: u64,
-        download: &Download,
-        error: &Fatal,
-    ) -> Result<(), String> {
+    fn install_database(&mut self, id: u64, download: &Download) -> Result<(), String> {
         let Download { source, index, database } = download;
         let node = self.nodes.get_mut(&id).expect("the node exists");
         if self.rng.one_in(2) {
@@ -185,12 +180,12 @@ impl World {
         node.startup_index = node.startup_index.min(index.0);
         node.snapshot_index = node.snapshot_index.min(index.0);
 
-        let repair = node.repair.take().expect("the repair has begun");
-        let install = || -> Result<(), Box<dyn std::error::Error>> {
+        let mut repair = node.repair.take().expect("the repair has begun");
+        let mut install = || -> Result<(), Box<dyn std::error::Error>> {
             let mut file = repair.download()?;
             file.write(database)?;
             let synced = file.sync()?;
-            Ok(repair.finish(synced, source, error)?)
+            Ok(repair.finish(synced, source)?)
         };
         match install() {
             Ok(()) => {

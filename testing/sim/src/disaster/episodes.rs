@@ -75,6 +75,7 @@ const EPISODE_KINDS: &[(&str, Episode)] = &[
     ("random mishaps", World::random_mishaps),
     ("random mishaps", World::random_mishaps),
     ("a member loses entries while another is down", World::lose_entries),
+    ("a member loses entries while another loses its volume", World::lose_entries_and_volume),
     ("two members are rolled back", World::roll_back_majority),
     ("reads fail for a while", World::fail_reads),
     ("a machine is cloned", World::clone_machine),
@@ -183,8 +184,9 @@ impl World {
         let processes = self.machines.iter().filter_map(Machine::process);
         let provenances: Vec<_> = processes.map(|process| process.member.provenance()).collect();
 
-        let first_dispute = provenances.iter().flat_map(|p| p.evidence.disputed.values()).min();
-        first_dispute.is_some_and(|index| provenances.iter().any(|p| p.evidence.copied_at > *index))
+        let disputes = provenances.iter().flat_map(|p| p.evidence.disputed.values());
+        let first_dispute = disputes.map(|dispute| dispute.index).min();
+        first_dispute.is_some_and(|index| provenances.iter().any(|p| p.evidence.copied_at > index))
     }
 
     fn describe_machines(&self) -> Vec<String> {
@@ -633,6 +635,39 @@ impl World {
         self.machines[damaged].flags.autopilot = true;
         self.stop(damaged, Crash::Keep, self.now_ms);
         Ok(Expectation::Recovery)
+    }
+
+    /// Like [`World::lose_entries`], but the only intact copy is on a volume that is not mounted.
+    /// Without autopilot, that machine bootstraps again under its old ID.
+    fn lose_entries_and_volume(
+        &mut self,
+        order @ [damaged, unmounted, lagging]: [usize; 3],
+    ) -> Result<Expectation, String> {
+        let flags = &self.machines[unmounted].flags;
+        let id = self.machines[unmounted].process().map(|p| p.member.identity());
+        let keeps_ids = flags.initial.as_ref().is_some_and(|initial| {
+            let identity = Identity { cluster_id: initial.cluster_id, member_id: initial.id };
+            initial.members.len() == MACHINES && Some(identity) == id && !flags.force_new_cluster
+        });
+        if !keeps_ids {
+            return self.lose_entries(order);
+        }
+
+        self.let_lag(lagging)?;
+        self.stop_all();
+        self.damage_wal(damaged, false);
+        self.unmount(unmounted);
+        self.machines[unmounted].flags.autopilot = false;
+        for m in [unmounted, damaged, lagging] {
+            self.start_within(m, 1);
+            self.run_for(2000)?;
+        }
+        self.run_for(10_000)?;
+
+        self.stop(unmounted, Crash::Keep, self.now_ms);
+        self.mount(unmounted);
+        self.machines[unmounted].flags.autopilot = true;
+        Ok(Expectation::Safety)
     }
 
     /// Two members restart from old copies of their disks, while the third runs or before it does.

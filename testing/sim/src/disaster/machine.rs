@@ -7,8 +7,8 @@ use member::join::Joiner;
 use member::repair::{Peers, Repair};
 use member::status::PeerStatus;
 use member::{
-    Autopilot, BootConfig, Config, Fatal, InitialCluster, InitialMember, Input, Joined, Layout,
-    Member, Tuning, WalWriter,
+    Autopilot, BootConfig, Config, InitialCluster, InitialMember, Input, Joined, Layout, Member,
+    Tuning, WalWriter,
 };
 use std::path::Path;
 
@@ -89,7 +89,6 @@ pub struct Process {
 /// A member that cannot start.
 pub struct Repairing {
     pub repair: Repair,
-    pub error: Fatal,
     pub peers: Peers,
     pub next_round_ms: u64,
 }

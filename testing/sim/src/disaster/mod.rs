@@ -52,6 +52,7 @@ pub const MUTANTS: &[&str] = &[
     "untrustedPeerIsLost",
     "silenceCountsAsAbsence",
     "floorLoweredByQuorum",
+    "emptyVoterIgnoresFloor",
 ];
 
 /// The mutants that [`run_procedure`] detects.
@@ -77,4 +78,17 @@ pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
 pub fn run_procedure(seed: u64, verbose: bool) -> Result<Report, String> {
     let run = AssertUnwindSafe(|| world::World::new(seed, verbose).run_procedure());
     std::panic::catch_unwind(run).unwrap_or_else(|panic| Err(crate::describe_panic(&*panic)))
+}
+
+/// Like [`run_procedure`], but follows the given `procedure`. The seed chooses only the timing and
+/// the cluster's settings, so a script outlasts changes to the generator.
+///
+/// # Errors
+/// See [`run`].
+pub fn run_script(
+    seed: u64,
+    procedure: &driver::procedure::Procedure,
+    has_autopilot: bool,
+) -> Result<Report, String> {
+    world::World::new(seed, false).run_script(procedure, has_autopilot)
 }

@@ -102,14 +102,24 @@ impl World {
             self.return_after_recovery()?;
         } else {
             let procedure = Procedure::generate(|end| self.rng.below(end));
-            self.follow(&procedure)?;
+            let has_autopilot = self.rng.one_in(2);
+            self.follow(&procedure, has_autopilot)?;
         }
         Ok(self.report)
     }
 
-    fn follow(&mut self, procedure: &Procedure) -> Result<(), String> {
+    pub fn run_script(
+        mut self,
+        procedure: &Procedure,
+        has_autopilot: bool,
+    ) -> Result<Report, String> {
+        self.recover("the bootstrap")?;
+        self.follow(procedure, has_autopilot)?;
+        Ok(self.report)
+    }
+
+    fn follow(&mut self, procedure: &Procedure, has_autopilot: bool) -> Result<(), String> {
         self.ledger.is_loss_excused = true;
-        let has_autopilot = self.rng.one_in(2);
         for machine in &mut self.machines {
             machine.flags.autopilot = has_autopilot;
         }

@@ -12,7 +12,7 @@ use api::raft::Message;
 use api::{ClusterId, Identity, LogIndex, MemberId, Revision};
 use disk::{Crash, SimDisk};
 use member::incoming::SnapshotReceiver;
-use member::join::{ClusterView, Joiner, PeerState, PeerStates, Step};
+use member::join::{Affiliation, ClusterView, Joiner, PeerState, PeerStates, Step};
 use member::repair::{self, AcceptedOrder, Peers, Repair, RepairStep};
 use member::status::{DatabaseRequest, MemberStatus, PeerStatus};
 use member::{
@@ -241,18 +241,20 @@ impl World {
         }
 
         // Any other machine first asks its peers what to do, in `step_joiner`.
-        self.machines[m].state = State::Joining(Box::new(Joiner {
+        let configured = machine.flags.initial.clone();
+        let mut joiner = Joiner {
             new_id: MemberId(self.rng.next_u64() >> 1 | 1 << 16),
             name: Some(format!("m{}", machine.number)),
             peer_urls: vec![url(machine.number)],
             initial: machine.flags.initial.clone(),
+            affiliation: configured.map_or(Affiliation::Any, Affiliation::Configured),
             restores: machine.flags.restores,
-            former_members: member::join::former_members(&disk, &layout())?,
-            former_learner_urls: Vec::new(),
             may_replace: true,
             max_learners: 1,
-            needs_spare_slot: false,
-        }));
+            ..Joiner::default()
+        };
+        joiner.load_former_cluster(&disk, &layout())?;
+        self.machines[m].state = State::Joining(Box::new(joiner));
         Ok(())
     }
 
@@ -284,15 +286,22 @@ impl World {
         boot: BootConfig,
         remotes: Vec<pb::Member>,
     ) -> Result<(), Failure> {
-        let (mut member, wal, _) = match Member::boot(boot.clone()) {
-            Ok(booted) => booted,
+        match Member::boot(boot.clone()) {
+            Ok(booted) => self.run_member(m, booted, remotes),
             Err(error) if Repair::applies_to(&error) && Repair::is_requested(&boot) => {
                 self.begin_repair(m, boot, error);
-                return Ok(());
+                Ok(())
             }
-            Err(error) => return Err(error.into()),
-        };
+            Err(error) => Err(error.into()),
+        }
+    }
 
+    fn run_member(
+        &mut self,
+        m: usize,
+        (mut member, wal, _): member::Booted<Responder>,
+        remotes: Vec<pb::Member>,
+    ) -> Result<(), Failure> {
         check_terms(&member)?;
         member.promote_when_caught_up();
         let id = member.identity().member_id;
@@ -316,6 +325,8 @@ impl World {
         let State::Joining(joiner) = &self.machines[m].state else { return Ok(()) };
         let mut joiner = joiner.clone();
         let states = self.query_peers(m, &joiner);
+        joiner.observe(&states);
+        self.machines[m].state = State::Joining(joiner.clone());
 
         match joiner.next_step(&states) {
             Step::Bootstrap(initial) => self.join(m, initial.clone(), Joined::default()),
@@ -365,7 +376,7 @@ impl World {
             return Ok(());
         }
 
-        let cluster_id = api::ClusterId(self.rng.next_u64());
+        let cluster_id = initial.cluster_id.related(self.rng.next_u64());
         self.count("backups restored automatically");
         self.restore(m, &backup, &InitialCluster { cluster_id, ..initial });
         self.start(m)
@@ -437,15 +448,9 @@ impl World {
 
     fn begin_repair(&mut self, m: usize, boot: BootConfig, error: Fatal) {
         self.log(|| format!("m{m}: cannot start: {}", error.cause()));
-        if let State::Repairing(repairing) = &mut self.machines[m].state {
-            repairing.error = error;
-            return;
-        }
-
         let secret = u128::from(self.rng.next_u64()).to_le_bytes();
-        let repair = Repair::new(boot, self.now_ms, secret, true);
-        let repairing =
-            Repairing { repair, error, peers: Peers::new(), next_round_ms: self.now_ms };
+        let repair = Repair::new(boot, error, self.now_ms, secret, true);
+        let repairing = Repairing { repair, peers: Peers::new(), next_round_ms: self.now_ms };
         self.machines[m].state = State::Repairing(Box::new(repairing));
     }
 
@@ -459,7 +464,8 @@ impl World {
         // The repair either completes in this round, or reports an obstacle.
         let before = self.machines[m].disk.fork();
         let peers = self.running_at(m, state.repair.peer_urls(&state.peers));
-        let obstacle = match state.repair.next_step(self.now_ms, &state.error, &peers)? {
+        let now_ms = self.now_ms;
+        let obstacle = match self.repairing(m).repair.next_step(now_ms, &peers)? {
             RepairStep::Rejoin => {
                 self.check_repair(m, &before)?;
                 self.count("repairs by rejoining");
@@ -467,27 +473,41 @@ impl World {
             }
             RepairStep::Restart => {
                 self.count("repairs of the WAL");
-                return self.start(m);
+                return self.start_after_repair(m);
             }
             RepairStep::Download(request, sources) => {
                 let (url, source) = *self.rng.pick(&sources);
                 self.request_database(m, url, source, request);
-                "the download has not finished".into()
+
+                let obstacle = "the download has not finished";
+                self.repairing(m).repair.wait(now_ms, obstacle)?;
+                obstacle.into()
             }
             RepairStep::Wait(obstacle) => obstacle,
         };
 
-        // Give up, or schedule the next round.
-        let State::Repairing(state) = &mut self.machines[m].state else { return Ok(()) };
-        if state.repair.is_overdue(self.now_ms) {
-            return Err(state.repair.give_up(&state.error, &obstacle).into());
-        }
+        let state = self.repairing(m);
         state.peers = peers;
-        state.next_round_ms = self.now_ms + REPAIR_ROUND_MS;
+        state.next_round_ms = now_ms + REPAIR_ROUND_MS;
         self.advise(m, obstacle);
 
         // The error may have passed. If not, the repair continues where it is.
-        self.start(m)
+        self.start_after_repair(m)
+    }
+
+    fn repairing(&mut self, m: usize) -> &mut Repairing {
+        let State::Repairing(state) = &mut self.machines[m].state else {
+            panic!("m{m} is not being repaired");
+        };
+        state
+    }
+
+    fn start_after_repair(&mut self, m: usize) -> Result<(), Failure> {
+        let now_ms = self.now_ms;
+        match self.repairing(m).repair.start(now_ms)? {
+            Some(booted) => self.run_member(m, booted, Vec::new()),
+            None => Ok(()),
+        }
     }
 
     fn request_database(
@@ -511,20 +531,20 @@ impl World {
         source: &MemberStatus,
         database: &[u8],
     ) -> Result<(), Failure> {
-        let Some(State::Repairing(state)) = self.machines.get(m).map(|machine| &machine.state)
-        else {
+        if !matches!(self.machines.get(m), Some(Machine { state: State::Repairing(_), .. })) {
             return Ok(());
-        };
+        }
         let before = self.machines[m].disk.fork();
         let failed = |e: std::io::Error| Fatal::Io(e.to_string());
 
-        let mut file = state.repair.download()?;
+        let repair = &mut self.repairing(m).repair;
+        let mut file = repair.download()?;
         file.write(database).map_err(failed)?;
-        state.repair.finish(file.sync().map_err(failed)?, source, &state.error)?;
+        repair.finish(file.sync().map_err(failed)?, source)?;
 
         self.check_repair(m, &before)?;
         self.count("repairs of the backend");
-        self.start(m)
+        self.start_after_repair(m)
     }
 
     /// Checks that the repair that machine `m` has just made was allowed, and that undoing it

@@ -3,8 +3,8 @@
 use super::{MEMBERS, identity};
 use api::raft::Entry;
 use api::{Lineage, LogIndex, LogPosition, Term};
-use member::repair::{Restart, RestartCause, Start};
-use member::{DataFiles, LogEnd, Provenance, Relation};
+use member::repair::{Restart, RestartCause};
+use member::{DataFiles, Handling, LogEnd, Provenance, Relation};
 use stateright::{Model, Property};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -139,24 +139,14 @@ impl Node {
             committed: &self.committed_entries(),
             last: self.last(),
             applied: LogIndex(self.commit as u64),
-            has_foreign_writer: false,
-            continues_own_log: true,
-            has_recomputed_checksums: false,
             wal_lineage: Lineage::UNKNOWN,
-            restored: None,
+            handling: Handling::Untouched,
         };
         let (provenance, fit) = files.reconcile(self.provenance.clone());
         self.provenance = provenance;
 
-        if let Some(cause) = cause {
-            let start = Start {
-                fit,
-                last: files.last.index,
-                applied: files.applied,
-                is_forced: false,
-                has_autopilot: false,
-            };
-            Restart::new(String::new(), cause).admit(start, &mut self.provenance);
+        if let (Some(cause), member::Fit::Plausible) = (cause, fit) {
+            Restart { cause, ..Restart::default() }.hand_over(&mut self.provenance);
         }
     }
 }

@@ -18,7 +18,7 @@ use std::fmt::Debug;
 use std::hash::Hash;
 
 /// The mutants that only these models detect.
-pub const MUTANTS: &[&str] = &["floorCleared", "emptyVoterAnswers"];
+pub const MUTANTS: &[&str] = &["floorCleared", "emptyVoterAnswers", "disputeOutlivesData"];
 /// The mutants that these models must detect in addition to a simulation.
 pub const SHARED_MUTANTS: &[&str] = &[
     "floorNeverLowered",

@@ -90,6 +90,9 @@ pub struct Assessment {
     /// Why the member withholds its vote, or empty.
     #[prost(string, tag = "10")]
     pub wait: ::prost::alloc::string::String,
+    /// The member's advertised peer URLs, if the member list has others for it.
+    #[prost(string, repeated, tag = "11")]
+    pub moved_to: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Assessment {
     const NAME: &'static str = "Assessment";
@@ -419,6 +422,9 @@ pub struct Inspection {
     pub backup_url: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "6")]
     pub backup: ::core::option::Option<BackupView>,
+    /// Set if the member advertises other peer URLs than the member list has for it.
+    #[prost(message, optional, tag = "7")]
+    pub relocation: ::core::option::Option<Relocation>,
 }
 impl ::prost::Name for Inspection {
     const NAME: &'static str = "Inspection";
@@ -428,6 +434,28 @@ impl ::prost::Name for Inspection {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/oxetcdpb.Inspection".into()
+    }
+}
+/// The new address of a member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Relocation {
+    #[prost(string, repeated, tag = "1")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Each certificate that is not valid for the advertised URLs, with the reason.
+    #[prost(string, repeated, tag = "2")]
+    pub certificate_problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether `etcdutl readdress` has told the member of these URLs.
+    #[prost(bool, tag = "3")]
+    pub is_readdressed: bool,
+}
+impl ::prost::Name for Relocation {
+    const NAME: &'static str = "Relocation";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.Relocation".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.Relocation".into()
     }
 }
 /// What a member backs up with, and what it sees in the store.

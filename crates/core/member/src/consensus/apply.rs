@@ -234,11 +234,6 @@ impl ApplyQueue {
             && self.status().unflushed_bytes > max_unflushed_bytes / 2
     }
 
-    /// Makes [`ApplyQueue::needs_flush`] return `false` until the next job has finished.
-    pub fn continue_without_flush(&mut self) {
-        self.was_amplified = false;
-    }
-
     /// Returns the messages that report to raft that all entries up to `last` are applied.
     ///
     /// A partly applied batch is reported too, because clients already have their responses and may

@@ -106,7 +106,7 @@ impl<T> Member<T> {
     /// Queues raft's request to send a snapshot to a peer, unless the peer would reject it. Raft
     /// then asks again after the next heartbeat.
     pub(crate) fn queue_snapshot(&mut self, message: Message) {
-        if self.is_disputed_by(message.to) {
+        if self.comparison.disputing.contains(&message.to) {
             return self.raft.report_snapshot(message.to, false);
         }
         self.outgoing_snapshots.requested.insert(message.to, message);

@@ -189,6 +189,9 @@ impl<T> Member<T> {
             return;
         }
 
+        if self.wait_state.is_empty_vote(context!(self), &message) {
+            return;
+        }
         if is_refusal(&message) {
             return self.on_refusal(&message);
         }

@@ -6,12 +6,12 @@
 //!
 //! Go etcd members have no status, and count as neither agreeing nor disagreeing.
 
-use super::evidence::{compare_digests, find_confirmation};
+use super::evidence::compare_digests;
 use super::lineage::ProvenanceState;
 use crate::context::{Context, context};
 use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
 use crate::text::hex;
-use crate::{Agreement, Evidence, Fatal, Member, Relation};
+use crate::{Evidence, Fatal, Member, Relation, Voters};
 use api::{Identity, Lineage, LogIndex, MemberId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +29,10 @@ pub struct Comparison {
     responses: BTreeMap<MemberId, PeerStatus>,
     /// The peers that have been logged as wrong, until they agree again.
     outvoted: BTreeSet<MemberId>,
+    /// The peers whose data a quorum has confirmed at an index that this member has not reached.
+    pub(super) prevailing: BTreeSet<MemberId>,
+    /// The peers that would reject this member's database snapshot, because they dispute it.
+    pub disputing: BTreeSet<MemberId>,
     /// The highest index at which a quorum had this member's state while nothing was disputed.
     pub confirmed: LogIndex,
 }
@@ -77,67 +81,53 @@ impl Comparison {
         evidence: &mut Evidence,
         own: &MemberStatus,
         peers: &[&MemberStatus],
+        voters: &Voters,
     ) -> Result<(), Fatal> {
-        let voter_ids = &cx.applied.conf_state().voters;
-        let quorum = voter_ids.len() / 2 + 1;
-        let members = peers.iter().copied().chain([own]);
-        let voters: Vec<_> = members.filter(|member| voter_ids.contains(&member.id())).collect();
-
-        // Stop if this member is outvoted.
-        if let Some(divergence) = Evidence::against(own, &voters, quorum) {
+        if let Some(divergence) = voters.outvote(own) {
             let reason = format!(
                 "the data of member {:x} differs from the majority's at raft index {}",
-                cx.member_id,
-                divergence.index.min(own.applied.index)
+                cx.member_id, divergence.index
             );
             return Err(Fatal::Diverged(reason, Box::new(divergence)));
         }
 
         for peer in peers {
-            if let Some(agreement) = Evidence::compare(own, peer, &voters, quorum) {
-                self.record(cx, evidence, peer, agreement);
+            let id = peer.id();
+            let was_disputed = evidence.disputed.contains_key(&id);
+
+            // An outvoted peer finds the same evidence and stops, unless its comparison is off.
+            if !evidence.review(own, peer, voters) {
+                self.outvoted.remove(&id);
+            } else if self.outvoted.insert(id) {
+                tracing::error!(
+                    remote_peer_id = hex(id),
+                    "the data of a peer differs from the majority's; if it keeps running, replace it"
+                );
+            }
+
+            match (was_disputed, evidence.disputed.contains_key(&id)) {
+                (false, true) => log_disputes(cx, evidence),
+                (true, false) => tracing::info!(remote_peer_id = hex(id), "a dispute has ended"),
+                _ => {}
             }
         }
 
         if evidence.disputed.is_empty()
-            && let Some(index) = find_confirmation(own, &voters, quorum)
+            && let Some(index) = voters.newest_agreement(own)
         {
             self.confirmed = index;
         }
         Ok(())
     }
 
-    /// Adds the `agreement` with `peer` to `evidence`, and logs it if it is news.
-    fn record(
-        &mut self,
-        cx: Context,
-        evidence: &mut Evidence,
-        peer: &MemberStatus,
-        agreement: Agreement,
-    ) {
-        let id = peer.id();
-        let was_disputed = evidence.disputed.contains_key(&id);
-        evidence.record(peer, agreement);
+    /// Finds out which database snapshots the `voters` allow in spite of a dispute.
+    fn review_snapshots(&mut self, own: &MemberStatus, peers: &[&MemberStatus], voters: &Voters) {
+        let prevailing = peers.iter().filter(|peer| voters.confirm(peer, own));
+        self.prevailing = prevailing.map(|peer| peer.id()).collect();
 
-        match agreement {
-            Agreement::Agreed(_) => {
-                self.outvoted.remove(&id);
-                if was_disputed && !evidence.disputed.contains_key(&id) {
-                    tracing::info!(remote_peer_id = hex(id), "data matches that of the peer again");
-                }
-            }
-            // The peer finds the same evidence and stops, unless its comparison is turned off.
-            Agreement::Outvoted(index) if !self.outvoted.contains(&id) => {
-                self.outvoted.insert(id);
-                tracing::error!(
-                    remote_peer_id = hex(id),
-                    index = index.0,
-                    "the data of a peer differs from the majority's; if it keeps running, replace it"
-                );
-            }
-            Agreement::Disputed(_) if !was_disputed => log_disputes(cx, evidence),
-            Agreement::Outvoted(_) | Agreement::Disputed(_) => {}
-        }
+        let disputing = peers.iter().filter(|peer| peer.dispute_with(own).is_some());
+        let unsettled = disputing.filter(|peer| !voters.confirm(own, peer));
+        self.disputing = unsettled.map(|peer| peer.id()).collect();
     }
 }
 
@@ -219,6 +209,7 @@ impl<T> Member<T> {
 
         MemberStatus {
             confirmed: if has_witnesses { self.comparison.confirmed } else { LogIndex(0) },
+            configured_cluster: self.peer_flags.cluster_id,
             provenance: self.provenance().clone(),
             applied: context!(self).applied_position(),
             last: self.raft.last_position(),
@@ -262,9 +253,14 @@ impl<T> Member<T> {
             self.provenance_state.adopt_lineage(lineage, &mut self.out.wal_tasks);
         }
 
+        let members = peers.iter().copied().chain([&own]);
+        let statuses = members.filter(|member| own.voters.contains(&member.id())).collect();
+        let voters = Voters { statuses, count: own.voters.len() };
+        self.comparison.review_snapshots(&own, &peers, &voters);
+
         if self.config.tuning.compares_digests {
             let evidence = &mut self.provenance_state.provenance.evidence;
-            self.comparison.compare_states(context!(self), evidence, &own, &peers)?;
+            self.comparison.compare_states(context!(self), evidence, &own, &peers, &voters)?;
             if evidence != own.evidence() {
                 self.provenance_state.save(&mut self.out.wal_tasks);
             }

@@ -4,6 +4,7 @@
 //! Hashes are compared only if both the revision and the compact revision match. Otherwise two
 //! healthy members may hash different records.
 
+use crate::Tally;
 use api::{MemberId, Revision};
 use std::collections::BTreeMap;
 use store::KvHash;
@@ -100,12 +101,8 @@ pub fn compare_compaction(
     let known: Vec<(MemberId, u32)> =
         peers.iter().filter_map(|(id, peer)| Some((*id, comparable(peer)?.hash))).collect();
 
-    let mut by_hash = BTreeMap::from([(hash.hash, vec![own])]);
-    for (id, hash) in &known {
-        by_hash.entry(*hash).or_default().push(*id);
-    }
-
-    if by_hash.len() == 1 {
+    let tally = Tally::from_iter([(own, hash.hash)].into_iter().chain(known.iter().copied()));
+    if tally.0.len() == 1 {
         if failpoint::mutant!("silenceCountsAsSame") {
             return HashComparison::Same;
         }
@@ -114,14 +111,12 @@ pub fn compare_compaction(
         return if all_responded { HashComparison::Same } else { HashComparison::Unknown };
     }
 
-    let member_count = peers.len() + 1;
-    let quorum = member_count / 2 + 1;
-    let Some((&majority_hash, _)) = by_hash.iter().find(|(_, ids)| ids.len() >= quorum) else {
+    let Some((majority, _)) = tally.majority(peers.len() + 1) else {
         return HashComparison::Corrupt(vec![MemberId::NONE]);
     };
 
-    by_hash.remove(&majority_hash);
-    HashComparison::Corrupt(by_hash.into_values().flatten().collect())
+    let minority = tally.0.iter().filter(|(hash, _)| *hash != majority);
+    HashComparison::Corrupt(minority.flat_map(|(_, ids)| ids.clone()).collect())
 }
 
 #[cfg(test)]

@@ -1,46 +1,45 @@
 //! Answers whose data is right when two members of one history have different
 //! [state digests](store::Digests).
 //!
-//! A member is *outvoted* if a quorum of voters independently has another state. A copy of a
-//! database only repeats its source's errors, so it is no witness. A difference without such a
-//! quorum is a *dispute*. It ends only when the two members agree again, one is outvoted, or one is
-//! removed.
+//! A member is *outvoted* if its own digests differ from those that a quorum of voters has
+//! independently. A copy of a database only repeats its source's errors, so it is no witness.
+//!
+//! A difference without such a quorum is a *dispute* between two backends. It keeps either from
+//! overwriting the other, and never stops a member. It ends when the two prove equal, or when one
+//! is outvoted, replaced or removed.
 
-use crate::Provenance;
 use crate::status::MemberStatus;
+use crate::{Provenance, Tally};
 use api::{LogIndex, MemberId};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Minimum number of voters that can prove a member wrong. One voter against one learner does not.
-const WITNESSES_MIN: usize = 2;
 
 /// What a member remembers of the comparisons with its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Evidence {
+    /// Names the member's backend. It rises whenever that is known to be replaced or rebuilt.
+    pub backend: u64,
     /// The index at which the backend was last copied from another member, or 0 if this member has
     /// applied every entry itself. It also identifies the copy, so a second copy at the same index
     /// adds one. It is `LogIndex::MAX` for a Go etcd peer, which may be a copy.
     pub copied_at: LogIndex,
     /// For each peer whose copied backend has since matched this member's, its `copied_at`.
     pub vetted: BTreeMap<MemberId, LogIndex>,
-    /// The peers whose data differs from this member's although no majority shows which is right,
-    /// with the index at which the difference was seen.
-    pub disputed: BTreeMap<MemberId, LogIndex>,
+    /// The peers whose data differs from this backend, although no majority shows which is right.
+    pub disputed: BTreeMap<MemberId, Dispute>,
 }
 
-/// The result of comparing a peer's state with this member's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Agreement {
-    /// Both had the same state at this index.
-    Agreed(LogIndex),
-    /// They differed at this index, and a quorum has proved the peer wrong.
-    Outvoted(LogIndex),
-    /// They differed at this index, and no quorum shows which is right.
-    Disputed(LogIndex),
+/// The data of a peer that differs from this member's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Dispute {
+    /// The index at which the difference was seen.
+    pub index: LogIndex,
+    /// The peer's [`Evidence::backend`] at that time. Release 0.1.0 did not record it.
+    pub backend: Option<u64>,
 }
 
 /// The proof that a member's state differs from the majority's.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Divergence {
     pub index: LogIndex,
     /// The majority's state digest at `index`.
@@ -49,73 +48,130 @@ pub struct Divergence {
     pub witnesses: BTreeSet<MemberId>,
 }
 
-impl Evidence {
-    /// Returns the proof that a `quorum` of `voters` has outvoted `subject`, if there is one.
-    pub fn against(
-        subject: &MemberStatus,
-        voters: &[&MemberStatus],
-        quorum: usize,
-    ) -> Option<Divergence> {
+/// The voters whose statuses are known.
+#[derive(Clone, Debug)]
+pub struct Voters<'a> {
+    pub statuses: Vec<&'a MemberStatus>,
+    /// Number of voters in the cluster, including those without a status.
+    pub count: usize,
+}
+
+impl Voters<'_> {
+    /// Returns the proof that a quorum has another state than `subject`, if there is one.
+    pub fn outvote(&self, subject: &MemberStatus) -> Option<Divergence> {
         if failpoint::mutant!("divergenceIgnored") {
             return None;
         }
 
-        find_divergence(subject, voters, quorum)
-            .or_else(|| find_lost_dispute(subject, voters, quorum))
+        // A voter that agrees at a later index has seen the difference compacted away.
+        let differs = |voter: &&MemberStatus| {
+            compare_digests(subject, voter).is_some_and(|(_, is_equal)| !is_equal)
+        };
+        subject.digests.iter().rev().find_map(|(index, own_digest)| {
+            let opponents = self.witnesses_for(subject).filter(differs);
+            let majority = self.majority_at(*index, opponents)?;
+            (majority.digest != *own_digest).then_some(majority)
+        })
     }
 
-    /// Compares `peer` with the member `own`. Returns `None` if they have no index in common.
-    pub fn compare(
-        own: &MemberStatus,
-        peer: &MemberStatus,
-        voters: &[&MemberStatus],
-        quorum: usize,
-    ) -> Option<Agreement> {
-        // Only a lagging peer can have found a difference in this member's database snapshot.
-        if let Some(since) = unresolved_dispute(peer, own) {
-            return Some(match find_lost_dispute(peer, voters, quorum) {
-                Some(_) => Agreement::Outvoted(since),
-                None => Agreement::Disputed(since),
-            });
-        }
-
-        let (index, is_equal) = compare_digests(own, peer)?;
-        if is_equal {
-            Some(Agreement::Agreed(index))
-        } else if find_divergence(peer, voters, quorum).is_some() {
-            Some(Agreement::Outvoted(index))
-        } else {
-            Some(Agreement::Disputed(index))
-        }
+    /// Returns whether a quorum independently has a state of `source` that `lagging` has not
+    /// reached. That settles a dispute between the two, which have no digest in common.
+    pub fn confirm(&self, source: &MemberStatus, lagging: &MemberStatus) -> bool {
+        source.digests.range(lagging.applied.index + 1..).any(|(index, digest)| {
+            let majority = self.majority_at(*index, self.witnesses_for(lagging));
+            majority.is_some_and(|majority| majority.digest == *digest)
+        })
     }
 
-    /// Remembers the result of a comparison with `peer`.
-    pub fn record(&mut self, peer: &MemberStatus, agreement: Agreement) {
+    /// Returns the newest index at which a quorum has the state of `own`.
+    pub(super) fn newest_agreement(&self, own: &MemberStatus) -> Option<LogIndex> {
+        own.digests.iter().rev().find_map(|(index, digest)| {
+            let majority = self.majority_at(*index, self.statuses.iter().copied())?;
+            (majority.digest == *digest).then_some(*index)
+        })
+    }
+
+    fn witnesses_for(&self, subject: &MemberStatus) -> impl Iterator<Item = &MemberStatus> {
+        let others = self.statuses.iter().copied().filter(|voter| voter.id() != subject.id());
+        others.filter(|voter| subject.evidence().accepts_as_witness(&voter.provenance))
+    }
+
+    fn majority_at<'a>(
+        &self,
+        index: LogIndex,
+        voters: impl Iterator<Item = &'a MemberStatus>,
+    ) -> Option<Divergence> {
+        let votes = voters.filter_map(|voter| Some((voter.id(), *voter.digests.get(&index)?)));
+        let tally = Tally::from_iter(votes);
+
+        let (digest, witnesses) = tally.majority(self.count)?;
+        Some(Divergence { index, digest: *digest, witnesses: witnesses.iter().copied().collect() })
+    }
+}
+
+impl Evidence {
+    /// Compares `peer` with the member `own`, to which this evidence belongs, and remembers the
+    /// result. Returns whether the `voters` have outvoted the peer.
+    pub fn review(&mut self, own: &MemberStatus, peer: &MemberStatus, voters: &Voters) -> bool {
         let id = peer.id();
+        let compared = compare_digests(own, peer);
 
-        match agreement {
-            Agreement::Agreed(index) => {
-                // While a member installs a copy, it still reports the digests of its old backend.
-                let copied_at = peer.evidence().copied_at;
-                if copied_at > LogIndex(0) && index >= copied_at {
-                    self.vetted.insert(id, copied_at);
-                }
-
-                // Agreement from before two states diverged says nothing about them.
-                if self.disputed.get(&id).is_some_and(|since| index >= *since) {
-                    self.disputed.remove(&id);
-                }
-            }
-            Agreement::Outvoted(_) => {
-                self.disputed.remove(&id);
-            }
-            Agreement::Disputed(index) => self.dispute(id, index),
+        if let Some(dispute) = self.disputed.get_mut(&id) {
+            dispute.backend.get_or_insert(peer.evidence().backend);
         }
+        if own.dispute_with(peer).is_none() {
+            self.disputed.remove(&id);
+        }
+
+        // Only a lagging peer can have found a difference in this member's database snapshot.
+        if let Some(theirs) = peer.dispute_with(own)
+            && compared.is_none_or(|(index, _)| index < theirs.index)
+        {
+            self.dispute(&peer.provenance, theirs.index);
+            return false;
+        }
+
+        match compared {
+            None => {}
+            Some((index, true)) => self.record_agreement(peer, index),
+            Some((index, false)) if voters.outvote(peer).is_none() => {
+                self.dispute(&peer.provenance, index);
+            }
+            Some(_) => {
+                self.disputed.remove(&id);
+                return true;
+            }
+        }
+        false
+    }
+
+    fn record_agreement(&mut self, peer: &MemberStatus, index: LogIndex) {
+        // While a member installs a copy, it still reports the digests of its old backend.
+        let copied_at = peer.evidence().copied_at;
+        if copied_at > LogIndex(0) && index >= copied_at {
+            self.vetted.insert(peer.id(), copied_at);
+        }
+
+        // Agreement from before two states diverged says nothing about them.
+        self.disputed.retain(|id, dispute| *id != peer.id() || index < dispute.index);
     }
 
     /// Begins a dispute with `peer` about the state at `index`, unless there is one already.
-    pub fn dispute(&mut self, peer: MemberId, index: LogIndex) {
-        self.disputed.entry(peer).or_insert(index);
+    pub fn dispute(&mut self, peer: &Provenance, index: LogIndex) {
+        let dispute = Dispute { index, backend: Some(peer.evidence.backend) };
+        self.disputed.entry(peer.identity.member_id).or_insert(dispute);
+    }
+
+    /// Returns the dispute with the backend that `peer` has now, if there is one.
+    pub fn dispute_with(&self, peer: &Provenance) -> Option<Dispute> {
+        let dispute = *self.disputed.get(&peer.identity.member_id)?;
+        if failpoint::mutant!("disputeOutlivesData") {
+            return Some(dispute);
+        }
+
+        // A lower number only shows that the peer has lost its provenance.
+        let is_replaced = dispute.backend.is_some_and(|named| peer.evidence.backend > named);
+        (!is_replaced).then_some(dispute)
     }
 
     /// Returns whether the data of `peer` is independent evidence about this member's. A copy is
@@ -130,26 +186,10 @@ impl Evidence {
         is_original || self.vetted.get(&peer.identity.member_id) == Some(&peer.evidence.copied_at)
     }
 
-    /// Returns whether replacing this member's backend with that of `source` cannot erase one side
-    /// of a dispute, which may be the only correct data.
-    pub fn may_copy_from(&self, own_id: MemberId, source: &Provenance) -> bool {
-        let are_opponents = self.disputed.contains_key(&source.identity.member_id)
-            || source.evidence.disputed.contains_key(&own_id);
-        let may_be_copy_of_opponent = !self.disputed.is_empty() && !self.accepts_as_witness(source);
-
-        !are_opponents && !may_be_copy_of_opponent
-    }
-
-    /// Records that the backend becomes a copy of that of `source` at `index`. What the source
-    /// knows about its data then holds for this member too.
-    pub(super) fn record_copy(&mut self, own_id: MemberId, source: &Provenance, index: LogIndex) {
-        self.mark_as_copy(index);
-
-        self.vetted = source.evidence.vetted.clone();
-        self.vetted.insert(source.identity.member_id, source.evidence.copied_at);
-
-        self.disputed = source.evidence.disputed.clone();
-        self.disputed.remove(&own_id);
+    /// Records that the disputed backend is gone.
+    pub fn replace_backend(&mut self) {
+        self.backend += 1;
+        self.disputed.clear();
     }
 
     /// Records that the backend at `index` is a copy, so that no peer counts it as a witness until
@@ -163,95 +203,6 @@ impl Evidence {
 pub(super) fn compare_digests(a: &MemberStatus, b: &MemberStatus) -> Option<(LogIndex, bool)> {
     let mut newest_first = a.digests.iter().rev();
     newest_first.find_map(|(index, digest)| Some((*index, b.digests.get(index)? == digest)))
-}
-
-/// Returns the evidence that a `quorum` of `voters` independently has another state than `subject`.
-fn find_divergence(
-    subject: &MemberStatus,
-    voters: &[&MemberStatus],
-    quorum: usize,
-) -> Option<Divergence> {
-    let is_opposing_witness = |voter: &&&MemberStatus| {
-        subject.evidence().accepts_as_witness(&voter.provenance)
-            && compare_digests(subject, voter).is_some_and(|(_, is_equal)| !is_equal)
-    };
-    let opponents: Vec<_> = voters.iter().filter(is_opposing_witness).collect();
-
-    let witnesses_needed = match failpoint::mutant!("anyMismatchStopsMember") {
-        true => 1,
-        false => quorum.max(WITNESSES_MIN),
-    };
-
-    // Find the newest index at which enough opponents agree with each other on another digest.
-    for (index, own_digest) in subject.digests.iter().rev() {
-        let mut by_digest = BTreeMap::<u64, BTreeSet<MemberId>>::new();
-        for opponent in &opponents {
-            if let Some(digest) = opponent.digests.get(index)
-                && digest != own_digest
-            {
-                by_digest.entry(*digest).or_default().insert(opponent.id());
-            }
-        }
-
-        for (digest, witnesses) in by_digest {
-            if witnesses.len() >= witnesses_needed {
-                return Some(Divergence { index: *index, digest, witnesses });
-            }
-        }
-    }
-    None
-}
-
-/// Returns the index at which `subject` has found that its data differs from that of `opponent`, if
-/// the two have no digest in common from there on.
-fn unresolved_dispute(subject: &MemberStatus, opponent: &MemberStatus) -> Option<LogIndex> {
-    let since = *subject.evidence().disputed.get(&opponent.id())?;
-    let is_comparable = compare_digests(subject, opponent).is_some_and(|(index, _)| index >= since);
-
-    (!is_comparable).then_some(since)
-}
-
-/// Returns the evidence that `subject` is wrong in a dispute, although it lags too far behind to be
-/// compared again: a `quorum` of `voters`, including its opponent, independently agrees later on.
-fn find_lost_dispute(
-    subject: &MemberStatus,
-    voters: &[&MemberStatus],
-    quorum: usize,
-) -> Option<Divergence> {
-    let is_witness = |voter: &&MemberStatus| {
-        voter.id() != subject.id() && subject.evidence().accepts_as_witness(&voter.provenance)
-    };
-    let mut eligible = voters.to_vec();
-    eligible.retain(is_witness);
-
-    for opponent in &eligible {
-        if unresolved_dispute(subject, opponent).is_none() {
-            continue;
-        }
-
-        // Find the newest state of the opponent that a quorum shares.
-        let later_digests = opponent.digests.range(subject.applied.index + 1..);
-        for (index, digest) in later_digests.rev() {
-            let agreeing = eligible.iter().filter(|voter| voter.digests.get(index) == Some(digest));
-            let witnesses: BTreeSet<_> = agreeing.map(|voter| voter.id()).collect();
-            if witnesses.len() >= quorum.max(WITNESSES_MIN) {
-                return Some(Divergence { index: *index, digest: *digest, witnesses });
-            }
-        }
-    }
-    None
-}
-
-/// Returns the newest index at which a `quorum` of `voters` has the state of `own`.
-pub(super) fn find_confirmation(
-    own: &MemberStatus,
-    voters: &[&MemberStatus],
-    quorum: usize,
-) -> Option<LogIndex> {
-    let is_confirmed = |(index, digest): &(&LogIndex, &u64)| {
-        voters.iter().filter(|voter| voter.digests.get(index) == Some(digest)).count() >= quorum
-    };
-    own.digests.iter().rev().find(is_confirmed).map(|(index, _)| *index)
 }
 
 #[cfg(test)]
@@ -270,8 +221,9 @@ mod tests {
     }
 
     /// Returns the index at which the first of three voters is outvoted.
-    fn outvoted_at(voters: [&MemberStatus; 3]) -> Option<u64> {
-        find_divergence(voters[0], &voters, 2).map(|divergence| divergence.index.0)
+    fn outvoted_at(statuses: [&MemberStatus; 3]) -> Option<u64> {
+        let voters = Voters { statuses: statuses.into(), count: 3 };
+        voters.outvote(statuses[0]).map(|divergence| divergence.index.0)
     }
 
     #[test]
@@ -300,19 +252,22 @@ mod tests {
     }
 
     #[test]
-    fn lagging_member_loses_a_dispute_only_to_independent_witnesses() {
+    fn lagging_member_is_never_outvoted_and_yields_only_to_independent_witnesses() {
         let mut lagging = member(1, &[(4, 7), (8, 1)]);
         lagging.applied.index = LogIndex(8);
-        let opponent = member(2, &[(4, 7), (90, 5)]);
-        let mut third = member(3, &[(90, 5)]);
-        assert_eq!(find_lost_dispute(&lagging, &[&lagging, &opponent, &third], 2), None);
+        let source = member(2, &[(4, 7), (90, 5)]);
+        lagging.provenance.evidence.dispute(&source.provenance, LogIndex(8));
+        let is_confirmed = |third: &MemberStatus| {
+            Voters { statuses: vec![&lagging, &source, third], count: 3 }.confirm(&source, &lagging)
+        };
 
-        lagging.provenance.evidence.disputed.insert(MemberId(2), LogIndex(8));
-        let lost = find_lost_dispute(&lagging, &[&lagging, &opponent, &third], 2).unwrap();
-        assert_eq!(lost.witnesses, BTreeSet::from([MemberId(2), MemberId(3)]));
+        let mut third = member(3, &[(4, 7), (90, 5)]);
+        assert_eq!(outvoted_at([&lagging, &source, &third]), None);
+        assert!(is_confirmed(&third));
+        assert!(!is_confirmed(&member(3, &[(4, 7)])));
 
-        third.provenance.record_copy(&opponent.provenance, LogIndex(80));
-        assert_eq!(find_lost_dispute(&lagging, &[&lagging, &opponent, &third], 2), None);
+        third.provenance.record_copy(&source.provenance, LogIndex(80));
+        assert!(!is_confirmed(&third));
     }
 
     #[test]

@@ -1,21 +1,24 @@
-//! The JSON formats in which a [`Provenance`] and a [`Restart`] are stored and sent.
+//! The JSON formats of the side files, and of the [`Provenance`] that peers are told.
 //!
-//! Each format has its own type, so that a change to the types in memory cannot change it. A reader
-//! ignores unknown fields and gives missing ones their defaults, so a release may add a field that
-//! older ones can do without. Any other change needs a new `version`. A file of a newer version
-//! stops the start, because ignoring it would forget disputes and lost entries.
+//! A reader ignores unknown fields and gives missing ones their defaults, so a release may add a
+//! field that older ones can do without. Any other change needs a new `version`. A file of a newer
+//! version stops the start, because ignoring it would forget disputes and lost entries.
 
 use super::history::{TERM_STARTS_MAX, TermStart};
-use crate::repair::{Restart, RestartCause};
-use crate::{Divergence, Evidence, Fatal, Fence, Floor, History, Provenance};
+use crate::{Dispute, Evidence, Fatal, Fence, Floor, History, Provenance};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
+use disk::SharedDisk;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 
+/// Maximum size of a side file that is read, in bytes. A real one has a few kilobytes.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
 /// The version that this release writes, and the highest that it reads.
-pub(crate) const VERSION: u32 = 1;
+const VERSION: u32 = 1;
 
 /// The reason why bytes cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,13 +28,66 @@ pub enum FormatError {
     Newer(u32),
 }
 
-/// Returns the error for the file at `path`, which has a newer `version`.
-pub(crate) fn newer_file(path: &Path, version: u32) -> Fatal {
-    Fatal::Config(format!(
-        "{} has format version {version}, but this release reads only version {VERSION}; run the \
-         release that wrote it",
-        path.display()
-    ))
+/// The result of reading a side file.
+#[derive(Debug)]
+pub(crate) enum Stored<T> {
+    Missing,
+    Damaged,
+    Intact(T),
+}
+
+/// Reads the side file at `path` with `decode`.
+///
+/// # Errors
+/// The disk failed, or a newer release has written the file in a format that this one lacks.
+pub(crate) fn read<T>(
+    disk: &SharedDisk,
+    path: &Path,
+    decode: impl Fn(&[u8]) -> Result<T, FormatError>,
+) -> Result<Stored<T>, Fatal> {
+    match disk.read(path, FILE_BYTES_MAX).map(|bytes| decode(&bytes)) {
+        Ok(Ok(contents)) => Ok(Stored::Intact(contents)),
+        Ok(Err(FormatError::Damaged)) => Ok(Stored::Damaged),
+        Ok(Err(FormatError::Newer(version))) => Err(Fatal::Config(format!(
+            "{} has format version {version}, but this release reads only version {VERSION}; run \
+             the release that wrote it",
+            path.display()
+        ))),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Stored::Missing),
+        Err(e) if e.kind() == io::ErrorKind::InvalidData => Ok(Stored::Damaged),
+        Err(e) => Err(Fatal::reading(path, &e)),
+    }
+}
+
+/// Durably replaces the side file at `path` with `contents`.
+pub(crate) fn write(
+    disk: &SharedDisk,
+    path: &Path,
+    contents: &impl Serialize,
+) -> Result<(), Fatal> {
+    disk.write_atomically(path, &encode(contents)).map_err(|e| Fatal::writing(path, &e))
+}
+
+/// Returns the JSON of `contents`, with the version as its first field.
+pub(crate) fn encode(contents: &impl Serialize) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Versioned<T> {
+        version: u32,
+        #[serde(flatten)]
+        contents: T,
+    }
+
+    let json = serde_json::to_vec_pretty(&Versioned { version: VERSION, contents });
+    json.expect("all map keys are integers")
+}
+
+/// Durably removes the side file at `path`, if there is one.
+pub(crate) fn remove(disk: &SharedDisk, path: &Path) -> Result<(), Fatal> {
+    let result = match disk.remove_file(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| disk.sync_dir(disk::parent_dir(path))),
+    };
+    result.map_err(|e| Fatal::writing(path, &e))
 }
 
 /// Parses `json` unless it has a newer version, whose other fields may have any shape.
@@ -49,100 +105,114 @@ pub(crate) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, FormatError> 
     serde_json::from_slice(json).map_err(|_| FormatError::Damaged)
 }
 
-#[derive(Serialize, Deserialize)]
-struct TermStartV1 {
-    first: LogPosition,
-    hash: u32,
-}
-
-fn encode_term_starts(history: &History) -> Vec<TermStartV1> {
-    let encode = |start: &TermStart| TermStartV1 { first: start.first, hash: start.hash };
-    history.term_starts.iter().map(encode).collect()
-}
-
-/// Keeps only the newest terms, because a comparison takes quadratic time.
-fn decode_history(lineage: Lineage, starts: &[TermStartV1]) -> History {
-    let newest = &starts[starts.len().saturating_sub(TERM_STARTS_MAX)..];
-    let decode = |start: &TermStartV1| TermStart { first: start.first, hash: start.hash };
-
-    let mut history = History::new(lineage);
-    history.term_starts = newest.iter().map(decode).collect();
-    history
-}
-
-// ---- The file `member/provenance` ----
-
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct ProvenanceFileV1 {
+struct ProvenanceV1 {
     version: u32,
     identity: Identity,
     lineage: Lineage,
     former_lineage: Lineage,
-    term_starts: Vec<TermStartV1>,
+    term_starts: Vec<TermStart>,
     members: BTreeMap<MemberId, Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backend: Option<u64>,
     copied_at: LogIndex,
     vetted: BTreeMap<MemberId, LogIndex>,
     disputed: BTreeMap<MemberId, LogIndex>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    disputed_backends: BTreeMap<MemberId, u64>,
     vote_floor: LogPosition,
-    forced_at: LogIndex,
-    is_forced: bool,
-    #[serde(with = "FenceV1")]
-    fence: Fence,
+
+    // Peers are not told the rest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    forced_at: Option<LogIndex>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    is_forced: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fence: Option<Fence>,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Fence", rename_all = "snake_case")]
-enum FenceV1 {
-    None,
-    Called(MemberId),
-    Recovered(MemberId),
-    Overridden(MemberId),
+impl ProvenanceV1 {
+    fn for_peers(provenance: &Provenance) -> ProvenanceV1 {
+        let Provenance { identity, members, history, evidence, floor, .. } = provenance.clone();
+        let disputes = || evidence.disputed.iter();
+
+        ProvenanceV1 {
+            version: VERSION,
+            identity,
+            lineage: history.lineage,
+            former_lineage: history.former_lineage,
+            term_starts: history.term_starts,
+            members,
+            backend: (evidence.backend > 0).then_some(evidence.backend),
+            copied_at: evidence.copied_at,
+            disputed: disputes().map(|(id, dispute)| (*id, dispute.index)).collect(),
+            disputed_backends: disputes().filter_map(|(id, d)| Some((*id, d.backend?))).collect(),
+            vetted: evidence.vetted,
+            vote_floor: floor.position(),
+            ..ProvenanceV1::default()
+        }
+    }
+
+    /// Returns `None` if the result would violate an invariant.
+    fn into_provenance(mut self) -> Option<Provenance> {
+        // Keep only the newest terms, because a comparison takes quadratic time.
+        self.term_starts.drain(..self.term_starts.len().saturating_sub(TERM_STARTS_MAX));
+        let dispute =
+            |(id, index)| (id, Dispute { index, backend: self.disputed_backends.remove(&id) });
+
+        let provenance = Provenance {
+            identity: self.identity,
+            members: self.members,
+            history: History {
+                lineage: self.lineage,
+                former_lineage: self.former_lineage,
+                forced_at: self.forced_at.unwrap_or_default(),
+                term_starts: self.term_starts,
+            },
+            evidence: Evidence {
+                backend: self.backend.unwrap_or_default(),
+                copied_at: self.copied_at,
+                vetted: self.vetted,
+                disputed: self.disputed.into_iter().map(dispute).collect(),
+            },
+            floor: Floor::at(self.vote_floor),
+            fence: self.fence.unwrap_or_default(),
+            is_forced: self.is_forced.unwrap_or_default(),
+        };
+        provenance.is_valid().then_some(provenance)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        with_checksum(&serde_json::to_string(self).expect("all map keys are integers"))
+    }
 }
 
 /// Returns the contents of `member/provenance`: a line of JSON, and a line with its CRC-32C in
 /// hexadecimal.
 pub fn encode_provenance(provenance: &Provenance) -> Vec<u8> {
-    let Evidence { copied_at, vetted, disputed } = provenance.evidence.clone();
-    let file = ProvenanceFileV1 {
-        version: VERSION,
-        identity: provenance.identity,
-        lineage: provenance.history.lineage,
-        former_lineage: provenance.history.former_lineage,
-        term_starts: encode_term_starts(&provenance.history),
-        members: provenance.members.clone(),
-        copied_at,
-        vetted,
-        disputed,
+    let file = ProvenanceV1 {
         vote_floor: provenance.floor.lost(),
-        forced_at: provenance.history.forced_at,
-        is_forced: provenance.is_forced,
-        fence: provenance.fence,
+        forced_at: Some(provenance.history.forced_at),
+        is_forced: Some(provenance.is_forced),
+        fence: Some(provenance.fence),
+        ..ProvenanceV1::for_peers(provenance)
     };
-
-    let json = serde_json::to_string(&file).expect("all map keys are integers");
-    with_checksum(&json)
+    file.encode()
 }
 
-/// Parses the result of [`encode_provenance`].
+/// Returns the context of a `MsgSnap` from the member with `provenance`.
+pub(crate) fn encode_snapshot_source(provenance: &Provenance) -> Vec<u8> {
+    ProvenanceV1::for_peers(provenance).encode()
+}
+
+/// Parses `member/provenance`, or the context of a `MsgSnap`.
 ///
 /// # Errors
-/// The bytes are damaged, or have a newer version.
+/// The bytes are damaged, violate an invariant, or have a newer version.
 pub fn decode_provenance(bytes: &[u8]) -> Result<Provenance, FormatError> {
     let json = without_checksum(bytes).ok_or(FormatError::Damaged)?;
-    let file: ProvenanceFileV1 = parse(json.as_bytes())?;
-    let ProvenanceFileV1 { former_lineage, forced_at, copied_at, vetted, disputed, .. } = file;
-    let history = decode_history(file.lineage, &file.term_starts);
-
-    Ok(Provenance {
-        identity: file.identity,
-        members: file.members,
-        history: History { former_lineage, forced_at, ..history },
-        evidence: Evidence { copied_at, vetted, disputed },
-        floor: Floor::at(file.vote_floor),
-        fence: file.fence,
-        is_forced: file.is_forced,
-    })
+    parse::<ProvenanceV1>(json.as_bytes())?.into_provenance().ok_or(FormatError::Damaged)
 }
 
 pub(crate) fn with_checksum(json: &str) -> Vec<u8> {
@@ -158,139 +228,19 @@ pub(crate) fn without_checksum(bytes: &[u8]) -> Option<&str> {
     (checksum == crc32c::crc32c(json.as_bytes())).then_some(json)
 }
 
-// ---- What peers are told, in a status and with a database snapshot ----
-
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-struct PeerProvenanceV1 {
-    version: u32,
-    identity: Identity,
-    lineage: Lineage,
-    former_lineage: Lineage,
-    term_starts: Vec<TermStartV1>,
-    members: BTreeMap<MemberId, Vec<String>>,
-    copied_at: LogIndex,
-    vetted: BTreeMap<MemberId, LogIndex>,
-    disputed: BTreeMap<MemberId, LogIndex>,
-    vote_floor: LogPosition,
-}
-
-impl PeerProvenanceV1 {
-    fn new(provenance: &Provenance) -> PeerProvenanceV1 {
-        let Evidence { copied_at, vetted, disputed } = provenance.evidence.clone();
-
-        PeerProvenanceV1 {
-            version: VERSION,
-            identity: provenance.identity,
-            lineage: provenance.history.lineage,
-            former_lineage: provenance.history.former_lineage,
-            term_starts: encode_term_starts(&provenance.history),
-            members: provenance.members.clone(),
-            copied_at,
-            vetted,
-            disputed,
-            vote_floor: provenance.floor.position(),
-        }
-    }
-
-    fn into_provenance(self) -> Provenance {
-        let PeerProvenanceV1 { former_lineage, copied_at, vetted, disputed, .. } = self;
-        let history = decode_history(self.lineage, &self.term_starts);
-
-        Provenance {
-            identity: self.identity,
-            members: self.members,
-            history: History { former_lineage, ..history },
-            evidence: Evidence { copied_at, vetted, disputed },
-            floor: Floor::at(self.vote_floor),
-            ..Provenance::default()
-        }
-    }
-}
-
-/// Returns the context of a `MsgSnap` from the member with `provenance`.
-pub(crate) fn encode_snapshot_source(provenance: &Provenance) -> Vec<u8> {
-    let message = PeerProvenanceV1::new(provenance);
-    let json = serde_json::to_string(&message).expect("all map keys are integers");
-    with_checksum(&json)
-}
-
-/// Parses the context of a `MsgSnap`. Returns `None` if it is empty, as Go etcd's is, or invalid.
-pub(crate) fn decode_snapshot_source(context: &[u8]) -> Option<Provenance> {
-    let json = without_checksum(context)?;
-    parse(json.as_bytes()).ok().map(PeerProvenanceV1::into_provenance)
-}
-
 /// Encodes the provenance within a status, whose version is part of its URL path.
 pub(super) mod in_status {
-    use super::{Deserialize as _, PeerProvenanceV1, Provenance, Serialize as _};
-    use serde::{Deserializer, Serializer};
+    use super::{Deserialize as _, Provenance, ProvenanceV1, Serialize as _};
+    use serde::{Deserializer, Serializer, de};
 
     pub fn serialize<S: Serializer>(provenance: &Provenance, out: S) -> Result<S::Ok, S::Error> {
-        PeerProvenanceV1::new(provenance).serialize(out)
+        ProvenanceV1::for_peers(provenance).serialize(out)
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Provenance, D::Error> {
-        PeerProvenanceV1::deserialize(input).map(PeerProvenanceV1::into_provenance)
+        let provenance = ProvenanceV1::deserialize(input)?.into_provenance();
+        provenance.ok_or_else(|| de::Error::custom("the provenance violates an invariant"))
     }
-}
-
-// ---- The file `member/quarantine` ----
-
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-struct RestartFileV1 {
-    version: u32,
-    reason: String,
-    cause: CauseV1,
-    applied: LogIndex,
-}
-
-#[derive(Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum CauseV1 {
-    #[default]
-    Damaged,
-    Diverged {
-        index: LogIndex,
-        digest: u64,
-        witnesses: BTreeSet<MemberId>,
-    },
-    Stale(LogPosition),
-    #[serde(alias = "rejoining")]
-    Resyncing(LogPosition),
-    Undone,
-}
-
-pub(crate) fn encode_restart(restart: &Restart) -> Vec<u8> {
-    let cause = match restart.cause.clone() {
-        RestartCause::Damaged => CauseV1::Damaged,
-        RestartCause::Diverged(Divergence { index, digest, witnesses }) => {
-            CauseV1::Diverged { index, digest, witnesses }
-        }
-        RestartCause::Stale(floor) => CauseV1::Stale(floor),
-        RestartCause::Resyncing(floor) => CauseV1::Resyncing(floor),
-        RestartCause::Undone => CauseV1::Undone,
-    };
-
-    let reason = restart.reason.clone();
-    let file = RestartFileV1 { version: VERSION, reason, cause, applied: restart.applied };
-    serde_json::to_vec_pretty(&file).expect("the file has no maps")
-}
-
-pub(crate) fn decode_restart(json: &[u8]) -> Result<Restart, FormatError> {
-    let file: RestartFileV1 = parse(json)?;
-
-    let cause = match file.cause {
-        CauseV1::Damaged => RestartCause::Damaged,
-        CauseV1::Diverged { index, digest, witnesses } => {
-            RestartCause::Diverged(Divergence { index, digest, witnesses })
-        }
-        CauseV1::Stale(floor) => RestartCause::Stale(floor),
-        CauseV1::Resyncing(floor) => RestartCause::Resyncing(floor),
-        CauseV1::Undone => RestartCause::Undone,
-    };
-    Ok(Restart { reason: file.reason, cause, applied: file.applied })
 }
 
 #[cfg(test)]
@@ -304,11 +254,21 @@ mod tests {
     #[test]
     fn unknown_and_missing_fields_lose_nothing() {
         let provenance = decode_provenance(&with_checksum(VERSION_1)).unwrap();
+        let dispute = Dispute { index: LogIndex(5), backend: None };
 
-        assert_eq!(provenance.evidence.disputed, [(MemberId(2), LogIndex(5))].into());
+        assert_eq!(provenance.evidence.disputed, [(MemberId(2), dispute)].into());
         assert_eq!(provenance.floor.position().index, LogIndex(8));
         assert_eq!(provenance.history.term_hash(api::Term(2)), 9);
-        assert_eq!(decode_snapshot_source(&with_checksum(VERSION_1)), Some(provenance));
+    }
+
+    #[test]
+    fn provenance_that_violates_an_invariant_is_damaged() {
+        let start = r#"{"first":{"term":2,"index":4},"hash":9}"#;
+        let repeated_term = format!(r#"{{"term_starts":[{start},{start}]}}"#);
+
+        for json in [&repeated_term, r#"{"forced_at":3}"#, r#"{"disputed":{"0":5}}"#] {
+            assert_eq!(decode_provenance(&with_checksum(json)), Err(FormatError::Damaged));
+        }
     }
 
     #[test]
@@ -316,7 +276,7 @@ mod tests {
         let json = r#"{"version":2,"disputed":"another shape","cause":7}"#;
 
         assert_eq!(decode_provenance(&with_checksum(json)), Err(FormatError::Newer(2)));
-        assert_eq!(decode_restart(json.as_bytes()), Err(FormatError::Newer(2)));
+        assert_eq!(parse::<crate::repair::Restart>(json.as_bytes()), Err(FormatError::Newer(2)));
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl Relation {
 }
 
 /// The first committed entries of a term.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub(super) struct TermStart {
     /// The term's first entry, which is empty.
     pub first: LogPosition,

@@ -26,6 +26,7 @@ pub mod provenance;
 pub mod reconcile;
 pub mod snapshot_check;
 pub mod status;
+pub mod tally;
 pub mod terms;
 pub mod verify;
 pub mod wait;

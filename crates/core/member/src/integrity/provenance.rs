@@ -3,17 +3,21 @@
 //! It is stored in `member/provenance`, which Go etcd ignores. Members also exchange it; see
 //! [`crate::status`].
 
-use super::format::{self, FormatError};
+use super::format::{self, Stored};
 use crate::{Evidence, Fatal, Floor, History, Layout};
 use api::{Identity, Lineage, LogIndex, MemberId};
 use disk::SharedDisk;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 
-/// Maximum size of the file that is read, in bytes. A real one has a few kilobytes.
-const FILE_BYTES_MAX: u64 = 16 << 20;
-
 /// The origin of one member's data.
+///
+/// These invariants are checked whenever it is decoded or saved:
+///
+/// * The terms in the history ascend.
+/// * A lineage that `--force-new-cluster` began is complete.
+/// * The member is in no dispute with itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Provenance {
     pub identity: Identity,
@@ -29,7 +33,8 @@ pub struct Provenance {
 }
 
 /// Whether this member has stopped serving, because its cluster evidently goes on without it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Fence {
     #[default]
     None,
@@ -60,17 +65,10 @@ impl Provenance {
     /// The disk failed, or a newer release has written the file in a format that this one lacks.
     pub fn load(disk: &SharedDisk, layout: &Layout) -> Result<Option<Provenance>, Fatal> {
         let path = layout.provenance();
-        let decoded = match disk.read(&path, FILE_BYTES_MAX) {
-            Ok(bytes) => format::decode_provenance(&bytes),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(FormatError::Damaged),
-            Err(e) => return Err(Fatal::reading(&path, &e)),
-        };
-
-        match decoded {
-            Ok(provenance) => Ok(Some(provenance)),
-            Err(FormatError::Newer(version)) => Err(format::newer_file(&path, version)),
-            Err(FormatError::Damaged) => {
+        match format::read(disk, &path, format::decode_provenance)? {
+            Stored::Intact(provenance) => Ok(Some(provenance)),
+            Stored::Missing => Ok(None),
+            Stored::Damaged => {
                 tracing::warn!(
                     path = %path.display(),
                     "ignoring a damaged file; this member forgets any disputes, and cannot be \
@@ -85,19 +83,48 @@ impl Provenance {
     ///
     /// # Errors
     /// The disk failed or is full.
+    ///
+    /// # Panics
+    /// An invariant is violated.
     pub fn save(&self, disk: &SharedDisk, layout: &Layout) -> io::Result<()> {
+        assert!(self.is_valid(), "the provenance violates an invariant: {self:?}");
         disk.write_atomically(&layout.provenance(), &format::encode_provenance(self))
     }
 
-    /// See [`Evidence::may_copy_from`].
-    pub fn may_copy_from(&self, source: &Provenance) -> bool {
-        self.evidence.may_copy_from(self.identity.member_id, source)
+    /// Returns whether the invariants hold.
+    pub fn is_valid(&self) -> bool {
+        let history = &self.history;
+
+        history.term_starts.is_sorted_by(|a, b| a.first.term < b.first.term)
+            && (history.forced_at == LogIndex(0) || history.lineage.is_complete())
+            && !self.evidence.disputed.contains_key(&self.identity.member_id)
     }
 
-    /// Records that the backend becomes a copy of that of `source` at `index`.
+    /// Returns whether replacing this member's backend with that of `source` cannot erase one side
+    /// of a dispute, which may be the only correct data.
+    pub fn may_copy_from(&self, source: &Provenance) -> bool {
+        let own = &self.evidence;
+        let are_opponents =
+            own.dispute_with(source).or(source.evidence.dispute_with(self)).is_some();
+        let may_be_copy_of_opponent = !own.disputed.is_empty() && !own.accepts_as_witness(source);
+
+        !are_opponents && !may_be_copy_of_opponent
+    }
+
+    /// Records that the backend becomes a copy of that of `source` at `index`. What the source
+    /// knows about its data then holds for this member too, including its disputes.
     pub fn record_copy(&mut self, source: &Provenance, index: LogIndex) {
         self.history.record_copy(&source.history);
-        self.evidence.record_copy(self.identity.member_id, source, index);
+
+        let evidence = &mut self.evidence;
+        evidence.replace_backend();
+        evidence.mark_as_copy(index);
+
+        evidence.vetted = source.evidence.vetted.clone();
+        evidence.vetted.insert(source.identity.member_id, source.evidence.copied_at);
+
+        evidence.disputed = source.evidence.disputed.clone();
+        evidence.disputed.remove(&self.identity.member_id);
     }
 
     /// Replaces the member list, and forgets the evidence about members that have left.
@@ -137,7 +164,7 @@ mod tests {
     #[test]
     fn disputed_member_copies_only_from_an_independent_peer() {
         let mut disputed = member(2);
-        disputed.evidence.disputed.insert(MemberId(1), LogIndex(5));
+        disputed.evidence.dispute(&member(1), LogIndex(5));
         let mut copy = member(3);
         copy.record_copy(&member(1), LogIndex(9));
 

@@ -22,16 +22,26 @@ pub struct DataFiles<'a> {
     pub last: LogPosition,
     /// The backend's consistent index.
     pub applied: LogIndex,
-    /// Whether another member or program made the backend's last commit.
-    pub has_foreign_writer: bool,
-    /// Whether the log still has the last entry that oxetcd has synced.
-    pub continues_own_log: bool,
-    /// Whether the page checksums were missing, or did not match the backend.
-    pub has_recomputed_checksums: bool,
     /// The lineage that the WAL directory names, which Go etcd does not update.
     pub wal_lineage: Lineage,
-    /// The lineage of the backend, if the files are as a restore leaves them.
-    pub restored: Option<Lineage>,
+    pub handling: Handling,
+}
+
+/// What has happened to the backend since the side files were written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Handling {
+    /// Nothing: its page checksums still match.
+    Untouched,
+    /// It is this member's, but does not match the checksums. It may be an older copy.
+    PutBack,
+    /// Another oxetcd member has made its last commit.
+    Copied,
+    /// Another program has made its last commit, and has left the log alone, as a defrag does.
+    Rewritten,
+    /// Go etcd has continued the log too, and may have been restored meanwhile.
+    TakenOver,
+    /// The files are as a restore of data with this lineage leaves them.
+    Restored(Lineage),
 }
 
 /// How well the side files fit the WAL and the backend.
@@ -60,24 +70,22 @@ impl<'a> DataFiles<'a> {
             committed: &entries[..committed],
             last: replay.last_position(snapshot),
             applied,
-            has_foreign_writer: false,
-            continues_own_log: true,
-            has_recomputed_checksums: false,
             wal_lineage: Lineage::UNKNOWN,
-            restored: None,
+            handling: Handling::Untouched,
         }
     }
 
-    /// Reads the provenance in `layout`, and [reconciles](Self::reconcile) it. Changes no file.
+    /// [Reconciles](Self::reconcile) the `stored` provenance, or derives one if there is none.
     ///
     /// # Errors
-    /// See [`Provenance::load`].
-    pub fn load_provenance(
+    /// See [`repair::kept_files`].
+    pub fn reconcile_stored(
         &self,
+        stored: Option<Provenance>,
         disk: &SharedDisk,
         layout: &Layout,
     ) -> Result<(Provenance, Fit), Fatal> {
-        if let Some(stored) = Provenance::load(disk, layout)? {
+        if let Some(stored) = stored {
             return Ok(self.reconcile(stored));
         }
 
@@ -101,9 +109,9 @@ impl<'a> DataFiles<'a> {
         let put_back = self.put_back_lineage();
         let by_lineage = provenance.history.compare_lineage(put_back);
 
-        let mut relation = match self.restored {
-            Some(origin) => provenance.history.compare_lineage(origin),
-            None => provenance.history.compare_log(self.snapshot, self.committed),
+        let mut relation = match self.handling {
+            Handling::Restored(origin) => provenance.history.compare_lineage(origin),
+            _ => provenance.history.compare_log(self.snapshot, self.committed),
         };
         if failpoint::mutant!("staleProvenanceTrusted") {
             relation = Relation::Same;
@@ -116,7 +124,9 @@ impl<'a> DataFiles<'a> {
         if provenance.identity != self.identity || is_other_history {
             // If the WAL directory names the stored lineage, the files have disproved that too.
             let lineage = if by_lineage == Relation::Same { Lineage::UNKNOWN } else { put_back };
-            return (self.new_provenance(lineage), Fit::Other);
+            let mut new = self.new_provenance(lineage);
+            new.evidence.backend = provenance.evidence.backend + 1;
+            return (new, Fit::Other);
         }
 
         // A start that found no quorum has stored half a lineage, or none.
@@ -126,8 +136,10 @@ impl<'a> DataFiles<'a> {
 
         // A log that was rolled back will reuse the indexes after its end.
         provenance.history.truncate(self.last, self.applied);
-        for since in provenance.evidence.disputed.values_mut() {
-            *since = end.min(*since);
+        let disputed = &mut provenance.evidence.disputed;
+        disputed.retain(|_, dispute| dispute.index <= end || self.handling == Handling::Untouched);
+        for dispute in disputed.values_mut() {
+            dispute.index = end.min(dispute.index);
         }
 
         // The request that completes the lineage can no longer be replayed.
@@ -135,54 +147,54 @@ impl<'a> DataFiles<'a> {
             provenance.history.lineage = Lineage::UNKNOWN;
         }
 
-        // The same snapshot may have been restored again, which begins another history.
-        if let Some(origin) = self.restored {
-            provenance.history = History::new(origin);
-        } else if self.has_foreign_writer && self.applied > LogIndex(0) {
-            self.distrust(&mut provenance, relation);
-        }
+        self.apply_handling(&mut provenance, relation);
         (provenance, Fit::Plausible)
     }
 
-    /// Accounts for a backend that another member or program has written. `relation` is that of the
-    /// stored history to the log.
-    fn distrust(&self, provenance: &mut Provenance, relation: Relation) {
-        // A database that this member has received is foreign too, until its first commit.
-        if self.applied == provenance.evidence.copied_at {
-            return;
-        }
-        if !failpoint::mutant!("copiedFileCountsAsWitness") {
-            provenance.evidence.mark_as_copy(self.applied);
-        }
+    /// Drops what the backend's handling disproves. `relation` is that of the history to the log.
+    fn apply_handling(&self, provenance: &mut Provenance, relation: Relation) {
+        let Provenance { history, evidence, .. } = provenance;
 
-        // An offline defrag leaves the log alone. Go etcd does not, and may have been restored.
-        if !self.continues_own_log && relation != Relation::Same {
-            tracing::info!(
-                "nothing links the log to the stored lineage; learning the lineage again"
-            );
+        match self.handling {
+            // The same snapshot may have been restored again, which begins another history.
+            Handling::Restored(origin) => {
+                *history = History::new(origin);
+                return evidence.replace_backend();
+            }
+            // The replay rebuilds an empty backend.
+            _ if self.applied == LogIndex(0) => return evidence.replace_backend(),
+            Handling::Untouched | Handling::PutBack => return,
+            // A database that this member has received is another's too, until its first commit.
+            _ if self.applied == evidence.copied_at => return,
 
+            Handling::Copied => evidence.replace_backend(),
             // A restore leaves a new WAL directory, which names no lineage.
-            provenance.history = History::default();
-            provenance.history.former_lineage = self.wal_lineage;
+            Handling::TakenOver if relation != Relation::Same => {
+                tracing::info!("nothing links the log to the stored lineage; learning it again");
+                *history = History { former_lineage: self.wal_lineage, ..History::default() };
+            }
+            Handling::TakenOver | Handling::Rewritten => {}
+        }
+
+        if !failpoint::mutant!("copiedFileCountsAsWitness") {
+            evidence.mark_as_copy(self.applied);
         }
     }
 
     /// Returns the WAL's lineage if an operator may have put back the WAL together with the
     /// backend, and otherwise [`Lineage::UNKNOWN`].
     fn put_back_lineage(&self) -> Lineage {
-        // Checksums that match show that the backend has stayed with the side files. The WAL's
-        // lineage says nothing about such a backend, or about a log that Go etcd has taken over.
-        let is_taken_over = self.has_foreign_writer && !self.continues_own_log;
-        let may_be_put_back = self.has_recomputed_checksums && !is_taken_over;
+        use Handling::{Copied, PutBack, Rewritten};
 
-        let is_known = may_be_put_back && self.restored.is_none() && self.wal_lineage.is_complete();
+        let may_be_put_back = matches!(self.handling, PutBack | Copied | Rewritten);
+        let is_known = may_be_put_back && self.wal_lineage.is_complete();
         if is_known { self.wal_lineage } else { Lineage::UNKNOWN }
     }
 
     /// Returns the provenance that follows from etcd's files alone. Unless they are newly restored,
     /// it has `lineage`.
     fn new_provenance(&self, lineage: Lineage) -> Provenance {
-        if let Some(origin) = self.restored {
+        if let Handling::Restored(origin) = self.handling {
             return Provenance::new(self.identity, origin);
         }
 
@@ -201,7 +213,8 @@ mod tests {
         let entry = |index| Entry { term: Term(3), index: LogIndex(index), ..Entry::default() };
         let mut provenance = Provenance::new(Identity::default(), Lineage::EMPTY);
         provenance.history.record_committed(Term(2), &[entry(50), entry(51)]);
-        provenance.evidence.dispute(MemberId(2), LogIndex(60));
+        let peer = Identity { member_id: MemberId(2), ..Identity::default() };
+        provenance.evidence.dispute(&Provenance::new(peer, Lineage::EMPTY), LogIndex(60));
         provenance
     }
 
@@ -214,11 +227,8 @@ mod tests {
             committed: &[],
             last: position,
             applied: position.index,
-            has_foreign_writer: true,
-            continues_own_log: true,
-            has_recomputed_checksums: true,
             wal_lineage: Lineage::UNKNOWN,
-            restored: None,
+            handling: Handling::Rewritten,
         }
     }
 
@@ -228,7 +238,7 @@ mod tests {
         assert_eq!(defragmented.history, stored().history);
 
         let (migrated, _) =
-            DataFiles { continues_own_log: false, ..files(3, 90) }.reconcile(stored());
+            DataFiles { handling: Handling::TakenOver, ..files(3, 90) }.reconcile(stored());
         assert_eq!(migrated.history, History::default());
         assert_eq!(migrated.evidence.disputed, stored().evidence.disputed);
     }
@@ -236,13 +246,13 @@ mod tests {
     #[test]
     fn former_lineage_survives_a_run_of_go_but_not_a_restore() {
         let wal_lineage = stored().history.lineage;
-        let continued = DataFiles { continues_own_log: false, wal_lineage, ..files(3, 90) };
+        let continued = DataFiles { handling: Handling::TakenOver, wal_lineage, ..files(3, 90) };
 
         let (returned, _) = continued.reconcile(stored());
         assert_eq!(returned.history.lineage, Lineage::UNKNOWN);
         assert_eq!(returned.history.former_lineage, wal_lineage);
 
-        let restored_by_go = DataFiles { continues_own_log: false, ..files(3, 200) };
+        let restored_by_go = DataFiles { handling: Handling::TakenOver, ..files(3, 200) };
         let (restored, _) = restored_by_go.reconcile(returned);
         assert_eq!(restored.history, History::default());
     }
@@ -296,12 +306,20 @@ mod tests {
     }
 
     #[test]
-    fn dispute_survives_a_rollback_but_not_other_data() {
-        let (rolled_back, _) = files(2, 40).reconcile(stored());
-        assert_eq!(rolled_back.evidence.disputed, [(MemberId(2), LogIndex(40))].into());
+    fn dispute_ends_only_with_its_backend() {
+        let keeps_dispute = |handling, files: DataFiles| {
+            let (provenance, _) = DataFiles { handling, ..files }.reconcile(stored());
+            !provenance.evidence.disputed.is_empty()
+        };
 
-        let (other, fit) = files(2, 90).reconcile(stored());
-        assert_eq!(fit, Fit::Other);
-        assert!(other.evidence.disputed.is_empty());
+        assert!(keeps_dispute(Handling::PutBack, files(3, 90)), "lost checksums");
+        assert!(keeps_dispute(Handling::Rewritten, files(3, 90)), "a defrag");
+        assert!(keeps_dispute(Handling::Untouched, files(2, 40)), "lost entries");
+
+        let rebuilt = DataFiles { applied: LogIndex(0), ..files(3, 90) };
+        assert!(!keeps_dispute(Handling::Rewritten, rebuilt));
+        assert!(!keeps_dispute(Handling::Copied, files(3, 90)));
+        assert!(!keeps_dispute(Handling::PutBack, files(2, 40)), "a rollback");
+        assert!(!keeps_dispute(Handling::Untouched, files(2, 90)), "another history");
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The lagging member may have the only correct copy of a value, and is too far behind for the
 //! digests to show that. It therefore holds the `MsgSnap` back until a background job has compared
-//! the two databases. A difference becomes a dispute, and the member keeps its data.
+//! the two databases. A difference becomes a dispute, and the member keeps its data. Once a quorum
+//! independently has the leader's data, the member keeps a copy of its own, and installs that.
 //!
 //! ```text
 //! MsgSnap ─► history and disputes ─► SnapshotCheck ─equal─► raft ─► install
@@ -13,11 +14,10 @@ use super::comparison::log_disputes;
 use super::format;
 use crate::consensus::install::Files;
 use crate::context::context;
-use crate::status::PeerStatus;
 use crate::text::hex;
 use crate::{Fatal, Member, Provenance, Relation, repair};
 use api::raft::{Message, MessageType};
-use api::{Identity, LogIndex, LogPosition, MemberId, Revision};
+use api::{Identity, LogIndex, LogPosition, Revision};
 use std::io;
 use std::sync::Arc;
 use store::{Applied, Conflict, ConflictError};
@@ -44,7 +44,8 @@ impl SnapshotCheckState {
         held.is_checking = true;
 
         let index = held.position.index;
-        Some(SnapshotCheck { files: files.clone(), applied: applied.clone(), index })
+        let overruled = if held.is_confirmed { self.last_conflict.clone() } else { None };
+        Some(SnapshotCheck { files: files.clone(), applied: applied.clone(), index, overruled })
     }
 }
 
@@ -53,6 +54,8 @@ impl SnapshotCheckState {
 struct HeldSnapshot {
     message: Message,
     position: LogPosition,
+    /// Whether a quorum independently has the sender's data.
+    is_confirmed: bool,
     /// Whether the running job compares this snapshot, and not one that it has superseded.
     is_checking: bool,
 }
@@ -63,6 +66,8 @@ pub struct SnapshotCheck {
     files: Files,
     applied: Arc<Applied>,
     index: LogIndex,
+    /// The difference in which this member is known to be wrong, if the snapshot has it again.
+    overruled: Option<Conflict>,
 }
 
 /// The result of a [`SnapshotCheck`].
@@ -87,6 +92,9 @@ impl SnapshotCheck {
 
         match self.applied.find_conflict(self.files.disk.clone(), &path) {
             Ok(None) => Ok(SnapshotChecked::Consistent),
+            Ok(Some(conflict)) if self.overruled.as_ref() == Some(&conflict) => {
+                Ok(self.keep_damaged(&format!("it differs from the majority's in {conflict}")))
+            }
             Ok(Some(conflict)) => Ok(SnapshotChecked::Conflict(conflict)),
             Err(ConflictError::Remote(e)) => Ok(SnapshotChecked::Unusable(e)),
             Err(ConflictError::Local(store::Error::Damaged(error))) => {
@@ -134,7 +142,8 @@ impl<T> Member<T> {
             return self.remove_unused_db_snapshot(position.index);
         }
 
-        let held = HeldSnapshot { message, position, is_checking: false };
+        let is_confirmed = self.comparison.prevailing.contains(&message.from);
+        let held = HeldSnapshot { message, position, is_confirmed, is_checking: false };
         let superseded = self.snapshot_check.held.replace(held);
         if let Some(superseded) = superseded {
             self.remove_unused_db_snapshot(superseded.position.index);
@@ -174,8 +183,9 @@ impl<T> Member<T> {
                      data; keep the other members running, and see \"Settle a dispute\" in the \
                      documentation"
                 );
+                let source = self.snapshot_source(&message);
                 let evidence = &mut self.provenance_state.provenance.evidence;
-                evidence.dispute(message.from, self.applied.index());
+                evidence.dispute(&source, self.applied.index());
                 log_disputes(context!(self), evidence);
                 self.provenance_state.save(&mut self.out.wal_tasks);
             }
@@ -230,11 +240,7 @@ impl<T> Member<T> {
         message: &Message,
         snapshot: LogPosition,
     ) -> Option<Provenance> {
-        let sender = Identity { member_id: message.from, ..self.identity() };
-        let source =
-            format::decode_snapshot_source(&message.context).filter(|own| own.identity == sender);
-        let source = source.unwrap_or_else(|| Provenance::unknown(sender, LogIndex::MAX));
-
+        let source = self.snapshot_source(message);
         let applied = context!(self).applied_position();
         let relation = self.provenance().history.compare(applied, &source.history, snapshot);
         if let Relation::Different(difference) = relation {
@@ -242,7 +248,8 @@ impl<T> Member<T> {
             return None;
         }
 
-        if !self.provenance().may_copy_from(&source) {
+        let is_confirmed = self.comparison.prevailing.contains(&message.from);
+        if !is_confirmed && !self.provenance().may_copy_from(&source) {
             tracing::error!(
                 remote_peer_id = hex(message.from),
                 "rejected the leader's database snapshot, because members have different data and \
@@ -255,12 +262,12 @@ impl<T> Member<T> {
         Some(source)
     }
 
-    /// Returns whether `peer` reports a dispute with this member, and would therefore reject its
-    /// database snapshot.
-    pub(crate) fn is_disputed_by(&self, peer: MemberId) -> bool {
-        let Some(PeerStatus::Running(status)) = self.comparison.response(peer) else {
-            return false;
-        };
-        status.provenance.evidence.disputed.contains_key(&self.member_id)
+    /// Returns the provenance that comes with a `MsgSnap`. That of Go etcd has none.
+    fn snapshot_source(&self, message: &Message) -> Provenance {
+        let sender = Identity { member_id: message.from, ..self.identity() };
+        let source = format::decode_provenance(&message.context).ok();
+
+        let source = source.filter(|source| source.identity == sender);
+        source.unwrap_or_else(|| Provenance::unknown(sender, LogIndex::MAX))
     }
 }

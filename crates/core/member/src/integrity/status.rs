@@ -5,8 +5,8 @@
 //! ignored, missing ones get their defaults, and any other change needs a new version in the path.
 
 use crate::repair::successors;
-use crate::{Evidence, History, Provenance, Relation};
-use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
+use crate::{Dispute, Evidence, History, Provenance, Relation};
+use api::{ClusterId, Identity, Lineage, LogIndex, LogPosition, MemberId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
@@ -65,6 +65,10 @@ pub struct MemberStatus {
     /// With an audit log, the index of the latest database snapshot that this process has installed
     /// instead of applying entries. Otherwise 0.
     pub installed_index: LogIndex,
+    /// The ID that follows from the member's `--initial-cluster` and its token, if it has one.
+    /// After a restore, it differs from the cluster's ID.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub configured_cluster: Option<ClusterId>,
     /// The highest index at which a quorum of several voters had this member's state while nothing
     /// was disputed. It is not sent to peers.
     #[serde(skip)]
@@ -114,6 +118,13 @@ impl MemberStatus {
     /// Returns what the member remembers of its comparisons.
     pub fn evidence(&self) -> &Evidence {
         &self.provenance.evidence
+    }
+
+    /// Returns the member's dispute with the data that `peer` has now, if there is one. A log that
+    /// ends before the difference has been rolled back, possibly together with its side files.
+    pub fn dispute_with(&self, peer: &MemberStatus) -> Option<Dispute> {
+        let dispute = self.evidence().dispute_with(&peer.provenance)?;
+        (peer.last.index >= dispute.index).then_some(dispute)
     }
 
     /// Returns whether only a copied database stands for the member's log, as it does after a start

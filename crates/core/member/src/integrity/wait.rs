@@ -12,7 +12,7 @@
 use super::lineage::is_from_leader;
 use crate::context::{Context, context};
 use crate::status::{MemberStatus, PeerStatus};
-use crate::{Action, Fence, LogEnd, Member};
+use crate::{Action, Fence, LogEnd, Member, Provenance};
 use api::raft::{Message, MessageType};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use std::collections::BTreeMap;
@@ -78,6 +78,9 @@ pub struct WaitState {
     /// The log of each Go etcd peer that has recently asked for a vote, and when that expires. Such
     /// a peer has no status.
     candidates: BTreeMap<MemberId, (LogEnd, u64)>,
+    /// The highest floor that a voter reported at the last review. It is never stored or passed on,
+    /// so it lasts only while that voter runs and waits.
+    peer_floor: LogPosition,
     /// Number of messages from another cluster's leader since the start or the last lifted fence.
     calls: u64,
     /// Number of ticks since the last of those, or since the start.
@@ -102,6 +105,15 @@ impl WaitState {
         }
     }
 
+    /// Returns whether `message` is a vote that must not count: this member's log is below a
+    /// voter's floor, and the sender is not known to have any data. It may run Go etcd.
+    pub(crate) fn is_empty_vote(&self, cx: Context, message: &Message) -> bool {
+        matches!(message.kind, MessageType::MsgVoteResp | MessageType::MsgPreVoteResp)
+            && !message.reject
+            && cx.raft.last_position() < self.peer_floor
+            && !matches!(self.logs.get(&message.from), Some(LogEnd::At(_)))
+    }
+
     /// Collects the logs of this member, of `peers` and of recent candidates.
     fn collect_logs(&mut self, cx: Context, peers: &[&MemberStatus]) {
         self.candidates.retain(|_, (_, until_ms)| *until_ms > cx.now_ms);
@@ -116,6 +128,13 @@ impl WaitState {
             self.logs.insert(peer.id(), LogEnd::of(peer.last, peer.lineage()));
         }
         self.logs.insert(cx.member_id, LogEnd::At(cx.raft.last_position()));
+
+        let voters = peers.iter().filter(|peer| peer.voters.contains(&peer.id()));
+        let floors = voters.map(|peer| peer.provenance.floor.position());
+        self.peer_floor = floors.max().unwrap_or_default();
+        if failpoint::mutant!("emptyVoterIgnoresFloor") {
+            self.peer_floor = LogPosition::default();
+        }
     }
 
     /// Returns the best log among those `members` that have answered.
@@ -131,13 +150,23 @@ impl WaitState {
 impl<T> Member<T> {
     /// Returns why this member does not help to elect a leader, if the cluster needs one.
     pub fn wait(&self) -> Option<Wait> {
-        let lacks_entries = || self.best_voter_log() < self.provenance().floor.position();
+        let lacks_entries = || self.best_voter_log() < self.vote_floor();
 
         match self.provenance().fence {
             Fence::Called(leader) => Some(Wait::Called(leader)),
             Fence::Recovered(peer) => Some(Wait::Recovered(peer)),
             _ if self.is_leaderless() && lacks_entries() => Some(Wait::Entries),
             Fence::None | Fence::Overridden(_) => None,
+        }
+    }
+
+    /// Returns the position that a log must reach to get this member's vote. An empty member may
+    /// have had any entry, so it observes its peers' floors too.
+    fn vote_floor(&self) -> LogPosition {
+        let Provenance { floor, history, .. } = self.provenance();
+        match LogEnd::of(self.raft.last_position(), history.lineage) {
+            LogEnd::Empty => floor.position().max(self.wait_state.peer_floor),
+            LogEnd::At(_) => floor.position(),
         }
     }
 
@@ -208,13 +237,22 @@ impl<T> Member<T> {
         voters.len() >= quorum
     }
 
-    /// Lowers the floor to this member's log, in which a proposal of this process has just been
-    /// committed. The log therefore has every entry that the cluster has kept.
+    /// Reports the lost entries that this member's log still lacks, although a proposal of this
+    /// process has just been committed in it. It therefore has all that the cluster has kept.
     pub(crate) fn on_caught_up(&mut self) {
         let last = self.raft.last_position();
-        let floor = &mut self.provenance_state.provenance.floor;
+        let applied = context!(self).applied_position();
+        let Provenance { floor, history, .. } = &mut self.provenance_state.provenance;
 
-        if floor.lost() > last && floor.lower_to(last) {
+        // A later term ranks higher even if it has replaced the entries. After a rollback, only the
+        // term of those is known.
+        let lost = floor.lost();
+        let is_known = lost != LogPosition::default() && lost.index != LogIndex::MAX;
+        let is_replaced = is_known && history.has_committed(last, lost, 0) == Some(false);
+
+        if lost > last || is_replaced {
+            floor.lower_to(applied);
+            floor.raise(applied);
             self.report_loss("the other members have gone on without them");
             self.update_vote_floor();
         }
@@ -234,8 +272,7 @@ impl<T> Member<T> {
 
     /// Tells raft which logs this member may vote for, and which leaders it may confirm.
     pub(crate) fn update_vote_floor(&mut self) {
-        let floor =
-            if self.is_fenced() { FENCED_FLOOR } else { self.provenance().floor.position() };
+        let floor = if self.is_fenced() { FENCED_FLOOR } else { self.vote_floor() };
         self.raft.set_vote_floor(floor);
         self.raft.set_forgotten_term(self.provenance().floor.lost().term);
     }

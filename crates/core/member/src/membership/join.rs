@@ -12,17 +12,19 @@
 //!   instead, with which it can vote but not lead.
 //! * The ID of a member that has started is never reused, because its votes and acknowledged
 //!   entries were lost with its WAL.
+//! * Without `--join`, a machine adds itself only to a cluster that is provably its own, because
+//!   one wrong address must not merge two clusters.
 //! * A machine removes no member, because it cannot know whether it is only a copy of that member's
 //!   machine. It reports that it is empty, and the leader decides.
 
 use crate::membership::changes::conf_change;
 use crate::status::{MemberStatus, PeerStatus};
-use crate::{Fatal, InitialCluster, Joined, Layout, Provenance, repair};
+use crate::{Fatal, InitialCluster, InitialMember, Joined, Layout, Provenance, repair};
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
 use api::{ClusterId, Identity, Lineage, MemberId};
 use disk::SharedDisk;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The cluster as one running member reports it.
 #[derive(Clone, Debug)]
@@ -90,8 +92,22 @@ pub enum PeerState {
 /// The response from each peer URL that was queried.
 pub type PeerStates = BTreeMap<String, PeerState>;
 
+/// How a machine recognizes its own cluster.
+#[derive(Clone, Debug, Default)]
+pub enum Affiliation {
+    /// `--join`: whichever cluster answers at those URLs.
+    #[default]
+    Any,
+    /// The cluster that `--initial-cluster` and its token describe, or one that was restored or
+    /// recovered from that, or one whose members have the same flags.
+    Configured(InitialCluster),
+    /// `--initial-cluster-state=existing`: the same, or as in Go etcd, a cluster that has the peer
+    /// URLs of all other listed members.
+    Existing(InitialCluster),
+}
+
 /// A machine that has no WAL.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Joiner {
     /// A random ID, which is used if the machine has to add itself to the cluster.
     pub new_id: MemberId,
@@ -100,6 +116,9 @@ pub struct Joiner {
     pub peer_urls: Vec<String>,
     /// The cluster to bootstrap if none exists, or `None` to only join one.
     pub initial: Option<InitialCluster>,
+    pub affiliation: Affiliation,
+    /// The clusters that this machine is known to have been a member of.
+    pub former_clusters: BTreeSet<ClusterId>,
     /// Whether a new cluster is restored from a backup.
     pub restores: bool,
     /// The peer URLs of each member of a cluster that this machine is known to have belonged to.
@@ -145,6 +164,8 @@ pub enum Obstacle {
     },
     NoQuorum,
     SeveralClusters,
+    /// Nothing shows that this cluster, which has a member at this peer URL, is the machine's.
+    ForeignCluster(ClusterId, String),
     TooManyLearners,
     /// This replica would leave no learner slot free, unless `--max-learners` had this value.
     NoSpareSlot(usize),
@@ -193,6 +214,12 @@ impl std::fmt::Display for Obstacle {
             Obstacle::SeveralClusters => f.write_str(
                 "the peers belong to different clusters, or have different histories; list or run \
                  the peers of only one",
+            ),
+            Obstacle::ForeignCluster(id, url) => write!(
+                f,
+                "{url} belongs to cluster {id:x}, which is not the one that --initial-cluster and \
+                 --initial-cluster-token describe; correct the flags. To join that cluster, replace \
+                 them with --join={url}"
             ),
             Obstacle::TooManyLearners => f.write_str(
                 "the cluster already has --max-learners learners, including replicas; wait for a \
@@ -290,17 +317,6 @@ fn current_views(peers: &PeerStates) -> impl Iterator<Item = &ClusterView> {
     views(peers).filter(|view| view.has_quorum)
 }
 
-/// Returns the peer URLs of the members that the machine with `layout` knew before its latest
-/// repair.
-///
-/// # Errors
-/// The disk failed.
-pub fn former_members(disk: &SharedDisk, layout: &Layout) -> Result<Vec<Vec<String>>, Fatal> {
-    let Some(latest) = repair::kept_files(disk, layout)?.pop() else { return Ok(Vec::new()) };
-    let provenance = Provenance::load(disk, &layout.kept(latest.number))?.unwrap_or_default();
-    Ok(provenance.members.into_values().collect())
-}
-
 /// Decides for a member of the new cluster `initial` that has no `--autopilot`. Returns how it must
 /// join with an empty log if one of its running `peers` has restored data, or `None` to bootstrap.
 pub fn join_restored_peers(initial: &InitialCluster, peers: &[MemberStatus]) -> Option<Joined> {
@@ -321,6 +337,62 @@ fn has_initial_data(lineage: Lineage) -> bool {
 }
 
 impl Joiner {
+    /// Reads the cluster that the machine with `layout` belonged to before its latest repair.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn load_former_cluster(&mut self, disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
+        if let Some(latest) = repair::kept_files(disk, layout)?.pop()
+            && let Some(former) = Provenance::load(disk, &layout.kept(latest.number))?
+        {
+            self.former_clusters.insert(former.identity.cluster_id);
+            self.former_members.extend(former.members.into_values());
+        }
+        Ok(())
+    }
+
+    /// Remembers the clusters that list this machine under its name and peer URL, because their
+    /// leader may remove that member before the next step.
+    pub fn observe(&mut self, peers: &PeerStates) {
+        for view in views(peers) {
+            if self.find_in(view).is_some_and(|own| Some(&own.name) == self.name.as_ref()) {
+                self.former_clusters.insert(view.cluster_id);
+            }
+        }
+    }
+
+    /// Returns whether the cluster `view` is provably this machine's.
+    fn belongs_to(&self, view: &ClusterView, peers: &PeerStates) -> bool {
+        let (Affiliation::Configured(flags) | Affiliation::Existing(flags)) = &self.affiliation
+        else {
+            return true;
+        };
+
+        let is_present = |listed: &&InitialMember| {
+            let mut urls = view.members.iter().flat_map(|member| &member.peer_ur_ls);
+            urls.any(|url| listed.peer_urls.contains(url))
+        };
+        let mut others = flags.members.iter().filter(|listed| listed.id != flags.id);
+        if matches!(self.affiliation, Affiliation::Existing(_)) && others.all(|m| is_present(&m)) {
+            return true;
+        }
+
+        // A list may have been extended to grow a cluster that runs with autopilot.
+        let mut own_ids = vec![flags.cluster_id];
+        if view.has_autopilot() {
+            let present = Vec::from_iter(flags.members.iter().filter(is_present).map(|m| m.id));
+            own_ids.push(api::identity::cluster_id(&present));
+        }
+
+        let members = views(peers).filter(|other| other.cluster_id == view.cluster_id);
+        let mut theirs = members.filter_map(|member| member.status.as_ref()?.configured_cluster);
+        theirs.any(|id| own_ids.contains(&id))
+            || own_ids
+                .iter()
+                .chain(&self.former_clusters)
+                .any(|id| id.is_related_to(view.cluster_id))
+    }
+
     /// Returns the status that the peer port must report until the machine has joined.
     pub fn status(&self) -> PeerStatus {
         let replaces = if self.may_replace { self.peer_urls.clone() } else { Vec::new() };
@@ -568,6 +640,15 @@ impl Joiner {
     }
 
     fn add_learner<'a>(&self, view: &'a ClusterView, peers: &PeerStates) -> Step<'a> {
+        if !self.belongs_to(view, peers) {
+            let url = view
+                .members
+                .iter()
+                .flat_map(|member| &member.peer_ur_ls)
+                .find(|url| matches!(peers.get(*url), Some(PeerState::Running(_))));
+            let url = url.cloned().unwrap_or_default();
+            return Step::Wait(Obstacle::ForeignCluster(view.cluster_id, url));
+        }
         if let Some(other) = view.members.iter().find(|m| Some(&m.name) == self.name.as_ref()) {
             return Step::Wait(Obstacle::NameTaken(MemberId(other.id)));
         }
@@ -606,6 +687,7 @@ impl Joiner {
 
 #[cfg(test)]
 mod tests {
+    use super::Affiliation::{Configured, Existing};
     use super::PeerState::Empty;
     use super::*;
 
@@ -703,12 +785,9 @@ mod tests {
             name: Some("1".into()),
             peer_urls: vec!["1".into()],
             initial: Some(initial),
-            restores: false,
-            former_members: Vec::new(),
-            former_learner_urls: Vec::new(),
             may_replace: true,
             max_learners: 1,
-            needs_spare_slot: false,
+            ..Joiner::default()
         }
     }
 
@@ -742,7 +821,7 @@ mod tests {
             let mut joiner = Joiner { restores: true, ..joiner() };
             let initial = joiner.initial.as_mut().unwrap();
             initial.cluster_id = ClusterId(6);
-            initial.members.push(crate::InitialMember {
+            initial.members.push(InitialMember {
                 id: MemberId(id),
                 name: "m".into(),
                 peer_urls: vec![],
@@ -804,7 +883,7 @@ mod tests {
         members[2].is_learner = true;
 
         let mut joiner = Joiner { restores: true, ..joiner() };
-        let own = crate::InitialMember { id: MemberId(1), name: "1".into(), peer_urls: vec![] };
+        let own = InitialMember { id: MemberId(1), name: "1".into(), peer_urls: vec![] };
         joiner.initial.as_mut().unwrap().members.push(own);
         assert!(joiner.learn_former_members(&members, &PeerStates::new()));
 
@@ -819,7 +898,7 @@ mod tests {
         let mut moved = Joiner { peer_urls: vec!["new".into()], ..joiner() };
         assert!(moved.clone().learn_former_members(&old, &PeerStates::new()));
 
-        let peer = crate::InitialMember { id: MemberId(2), name: "2".into(), peer_urls: vec![] };
+        let peer = InitialMember { id: MemberId(2), name: "2".into(), peer_urls: vec![] };
         moved.initial.as_mut().unwrap().members.push(peer);
         assert!(!moved.learn_former_members(&old, &PeerStates::new()));
     }
@@ -844,13 +923,68 @@ mod tests {
         check(&joiner(), [Empty, go(), go()], "LeaderCannotReplace");
 
         let disputes_1 = |status: &mut MemberStatus| {
-            status.provenance.evidence.disputed.insert(MemberId(1), api::LogIndex(5));
+            let wiped = Identity { member_id: MemberId(1), ..Identity::default() };
+            status
+                .provenance
+                .evidence
+                .dispute(&Provenance::unknown(wiped, api::LogIndex(0)), api::LogIndex(5));
         };
         check(&joiner(), [Empty, up(), with_status(up(), Some(disputes_1))], "Disputed");
 
         check(&joiner(), [up(), up(), up()], "UrlNotLocal");
         check(&joiner(), [Empty, Empty, running(false, true)], "NoQuorum");
         check(&Joiner { may_replace: false, ..joiner() }, [Empty, up(), up()], "UrlTaken");
+    }
+
+    #[test]
+    fn machine_without_join_adds_itself_only_to_its_own_cluster() {
+        let go = || [down(), with_status(running(true, true), None), Empty];
+        let new = |affiliation| Joiner {
+            name: None,
+            peer_urls: vec!["4".into()],
+            affiliation,
+            ..joiner()
+        };
+
+        check(&new(Configured(flags(&[2, 4]))), go(), "ForeignCluster");
+        check(&new(Existing(flags(&[2, 4, 9]))), go(), "ForeignCluster");
+        check(&new(Existing(flags(&[2, 3, 4]))), go(), "AddLearnerNode");
+
+        let recovered = InitialCluster { cluster_id: ClusterId(7).related(5), ..flags(&[2]) };
+        check(&new(Configured(recovered)), go(), "AddLearnerNode");
+
+        // The running members have the flags of three, and this machine the same or more.
+        let set_flags =
+            |s: &mut MemberStatus| s.configured_cluster = Some(flags(&[1, 2, 3]).cluster_id);
+        let three = || [down(), with_status(running(true, true), Some(set_flags)), Empty];
+        check(&new(Configured(flags(&[1, 2, 3]))), three(), "AddLearnerNode");
+        check(&new(Configured(flags(&[1, 2, 3, 4, 5]))), three(), "AddLearnerNode");
+        check(&new(Configured(flags(&[2, 4, 5]))), three(), "ForeignCluster");
+    }
+
+    /// Returns the `--initial-cluster` of machine 4 that lists these members.
+    fn flags(ids: &[u64]) -> InitialCluster {
+        let member = |id: &u64| InitialMember {
+            id: MemberId(*id),
+            name: id.to_string(),
+            peer_urls: vec![id.to_string()],
+        };
+        let cluster_id =
+            api::identity::cluster_id(&Vec::from_iter(ids.iter().copied().map(MemberId)));
+        InitialCluster { cluster_id, id: MemberId(4), members: ids.iter().map(member).collect() }
+    }
+
+    #[test]
+    fn wiped_member_remembers_the_cluster_that_has_removed_it() {
+        let mut wiped = Joiner { affiliation: Configured(flags(&[1, 2])), ..joiner() };
+        let mut removed = running(true, true);
+        if let PeerState::Running(view) = &mut removed {
+            view.members.remove(0);
+        }
+        check(&wiped, [Empty, removed.clone(), down()], "ForeignCluster");
+
+        wiped.observe(&[("2".into(), running(true, true))].into());
+        check(&wiped, [Empty, removed, down()], "AddLearnerNode");
     }
 
     #[test]

@@ -5,6 +5,7 @@ pub mod changes;
 mod checks;
 pub mod join;
 pub mod member_set;
+pub mod moves;
 pub mod replica;
 pub mod v2;
 pub mod versions;

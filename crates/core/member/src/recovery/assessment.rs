@@ -38,8 +38,7 @@ fn choose<'a>(survivors: &[&'a MemberStatus]) -> Option<&'a MemberStatus> {
 /// Returns two survivors that dispute each other's data.
 fn find_dispute(survivors: &[&MemberStatus]) -> Option<(MemberId, MemberId)> {
     survivors.iter().find_map(|survivor| {
-        let disputed = &survivor.provenance.evidence.disputed;
-        let opponent = survivors.iter().find(|other| disputed.contains_key(&other.id()))?;
+        let opponent = survivors.iter().find(|other| survivor.dispute_with(other).is_some())?;
         Some((survivor.id(), opponent.id()))
     })
 }
@@ -210,6 +209,11 @@ impl<T> Member<T> {
         let mut incomparable = None;
         let mut recovered_from = None;
         for member in self.applied.members() {
+            if member.id == self.member_id.0 {
+                let moved_to = self.peer_flags.moved_to(&member.peer_ur_ls);
+                assessment.moved_to = moved_to.unwrap_or_default().to_vec();
+            }
+
             let mut report = MemberReport::default();
             match classify_peer(context!(self), &self.comparison, &own, &member) {
                 PeerCondition::Survivor(status) => {
@@ -335,7 +339,7 @@ mod tests {
     #[test]
     fn dispute_counts_only_between_survivors() {
         let mut first = survivor(1, 2, 9);
-        first.provenance.evidence.disputed.insert(MemberId(2), LogIndex(5));
+        first.provenance.evidence.dispute(&survivor(2, 2, 9).provenance, LogIndex(5));
 
         assert_eq!(find_dispute(&[&first, &survivor(3, 2, 9)]), None);
         assert_eq!(find_dispute(&[&survivor(2, 2, 9), &first]), Some((MemberId(1), MemberId(2))));

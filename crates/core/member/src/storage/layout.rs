@@ -8,6 +8,7 @@
 //! DATA/member/revision.ages     lets auto-compaction continue after a restart; safe to delete
 //! DATA/member/provenance        the lineage of the data, and what is known about peers' data
 //! DATA/member/quarantine        exists while the data is in doubt, and gives the reason
+//! DATA/member/moves             new peer URLs that are not in the member list yet
 //! DATA/member/backup.timeline   the mount point of a file:// backup store
 //! DATA/member/backup.secret     the key of the MACs in the names of an encrypted backup
 //! DATA/member/repair/           the files that a repair is preparing
@@ -61,6 +62,11 @@ impl Layout {
     /// Returns the path of the marker file that keeps a member from starting on bad data.
     pub fn quarantine(&self) -> PathBuf {
         self.member.join("quarantine")
+    }
+
+    /// Returns the path of the file that stores the [`Moves`](crate::moves::Moves).
+    pub fn moves(&self) -> PathBuf {
+        self.member.join("moves")
     }
 
     /// Returns the directory in which the restore of a backup prepares the files. It exists only

@@ -53,6 +53,8 @@ pub enum WalTask {
     Provenance(Box<Provenance>),
     /// Replaces the file of revision ages with these bytes. A failure is only logged.
     RevisionAges(Vec<u8>),
+    /// Replaces the file of moves. A failure is only logged, because the next start tries again.
+    Moves(crate::moves::Moves),
     /// Takes the damaged WAL segment with this sequence number out of use, if it is released.
     Retire(u64),
 }
@@ -160,6 +162,12 @@ impl WalWriter {
             }
             WalTask::RevisionAges(bytes) => {
                 self.save_revision_ages(&bytes);
+                Ok(())
+            }
+            WalTask::Moves(moves) => {
+                if let Err(error) = moves.save(&self.disk, &self.layout) {
+                    tracing::warn!(%error, "failed to record that members have moved");
+                }
                 Ok(())
             }
             WalTask::Retire(seq) => {

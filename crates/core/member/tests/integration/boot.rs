@@ -456,19 +456,24 @@ fn crash_during_large_deletions() -> SimDisk {
 }
 
 #[test]
-fn database_that_is_rebuilt_from_the_wal_keeps_its_disputes() {
+fn dispute_outlasts_a_restart_and_ends_when_the_database_is_rebuilt() {
     let disk = disk();
     let layout = boot_config(&disk, InitialCluster::default(), false).layout();
     let driver = boot(&disk, initial_cluster(&[1, 2, 3]), false);
     let mut provenance = driver.member.provenance().clone();
     driver.stop();
-    provenance.evidence.dispute(MemberId(3), LogIndex(3));
+    provenance.evidence.dispute(&member::Provenance::new(identity(3), Lineage::EMPTY), LogIndex(3));
     provenance.save(&disk.shared(), &layout).unwrap();
+
+    let restarted = boot(&disk, InitialCluster::default(), false);
+    assert_eq!(restarted.member.provenance(), &provenance);
+    restarted.stop();
+
     disk.shared().remove_dir_all(&layout.snap).unwrap();
-
     let Driver { member, .. } = boot(&disk, InitialCluster::default(), false);
-
+    provenance.evidence.replace_backend();
     assert_eq!(member.provenance(), &provenance);
+    assert_eq!(member.start_decision(), Some(member::decision::Decision::RebuildBackend));
 }
 
 /// Returns the configuration of a single member with a watermark and page checksums.
@@ -504,26 +509,22 @@ fn put_back(disk: &SimDisk, copy: &SimDisk, dir: &Path) {
 }
 
 #[test]
-fn wal_that_is_put_back_brings_its_lineage_only_with_the_database() {
-    for includes_database in [true, false] {
-        let disk = disk();
-        let layout = config_with_side_files(&disk, false).layout();
-        let original = run_and_stop(config_with_side_files(&disk, false));
-        let copy = disk.fork();
+fn wal_of_another_lineage_is_accepted_only_with_its_database() {
+    let disk = disk();
+    let layout = config_with_side_files(&disk, false).layout();
+    let original = run_and_stop(config_with_side_files(&disk, false));
+    let copy = disk.fork();
 
-        // The checksums also fit the commit before the last one, so make two.
-        run_and_stop(config_with_side_files(&disk, true));
-        let forced = run_and_stop(config_with_side_files(&disk, false));
+    // The checksums also fit the commit before the last one, so make two.
+    run_and_stop(config_with_side_files(&disk, true));
+    assert_ne!(run_and_stop(config_with_side_files(&disk, false)), original);
 
-        put_back(&disk, &copy, &layout.wal);
-        if includes_database {
-            put_back(&disk, &copy, &layout.snap);
-        }
+    put_back(&disk, &copy, &layout.wal);
+    let refused: Result<Driver, _> = Driver::boot(config_with_side_files(&disk, false));
+    assert!(refused.is_err_and(|error| error.to_string().contains("has a different history")));
 
-        let expected = if includes_database { original } else { forced };
-        assert_ne!(forced, original);
-        assert_eq!(run_and_stop(config_with_side_files(&disk, false)), expected);
-    }
+    put_back(&disk, &copy, &layout.snap);
+    assert_eq!(run_and_stop(config_with_side_files(&disk, false)), original);
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod auto_compaction;
 mod boot;
 mod cluster;
 mod copies;
+mod decisions;
 mod formats;
 mod limits;
 mod physical_compactions;

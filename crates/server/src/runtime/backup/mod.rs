@@ -157,7 +157,7 @@ impl LocalMember {
 
     /// Asks all members for their secret, and returns the one with this `id`.
     fn fetch_secret(&self, id: u32) -> Option<Secret> {
-        let members = self.shared.applied.load().members();
+        let members = self.shared.dialed_members();
         let peers = members.iter().filter(|member| member.id != self.id.0);
         let urls: Vec<Url> =
             peers.flat_map(|peer| &peer.peer_ur_ls).flat_map(|u| Url::parse(u)).collect();

@@ -245,6 +245,10 @@ fn report_member(config: &Config, member: &Member<Responder>, report: &mut Repor
         _ => report.add(Severity::Note, index_use, ""),
     }
 
+    if let Some(decision) = member.start_decision() {
+        report.add(Severity::Note, format!("the start would {decision}"), "");
+    }
+
     let api::Identity { member_id, cluster_id } = member.identity();
     let revision = member.applied().revision();
     let text = format!(

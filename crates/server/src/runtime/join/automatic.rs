@@ -11,7 +11,7 @@ use crate::runtime::{forward, peers};
 use api::raft::ConfChange;
 use api::{LogIndex, MemberId};
 use disk::RealDisk;
-use member::join::{ClusterView, Joiner, Obstacle, PeerState, PeerStates, Step};
+use member::join::{Affiliation, ClusterView, Joiner, Obstacle, PeerState, PeerStates, Step};
 use member::status::PeerStatus;
 use member::{InitialCluster, Layout};
 use rafthttp::{Connector, PeerClient, PeerError, StartupServer, Url};
@@ -47,8 +47,7 @@ impl AutomaticJoin {
         let mut joiner = new_joiner(config, &urls_map)?;
         // A backend without a WAL suggests a wrong `--wal-dir`, not a lost disk.
         joiner.may_replace = config.autopilot && !has_data;
-        joiner.former_members = member::join::former_members(&RealDisk::shared(), &layout)
-            .map_err(|e| e.to_string())?;
+        joiner.load_former_cluster(&RealDisk::shared(), &layout).map_err(|e| e.to_string())?;
 
         let status = joiner.status().encode();
         let server = Arc::new(StartupServer::new(status.into(), has_data));
@@ -87,6 +86,7 @@ impl AutomaticJoin {
             // Ask all known peers for their state, and let the joiner decide.
             let urls = urls_to_query(&configured, &joiner, &server);
             let states = remote.block_on(query_all(&client, urls));
+            joiner.observe(&states);
             let step = joiner.next_step(&states);
 
             // Check the cluster's version once, before joining it.
@@ -163,10 +163,9 @@ fn urls_to_query(
     let mut urls = configured.clone();
     urls.extend(joiner.former_members.iter().flatten().cloned());
 
-    if let Some(initial) = &joiner.initial {
-        // The ID of a restored cluster does not follow from the flags.
-        let cluster_id = if joiner.restores { None } else { Some(initial.cluster_id) };
-        urls.extend(server.callers(cluster_id));
+    // The ID of a restored cluster does not follow from the flags, so every caller counts.
+    if joiner.initial.is_some() {
+        urls.extend(server.callers());
     }
     urls
 }
@@ -256,17 +255,25 @@ fn new_joiner(config: &Config, urls_map: &UrlsMap) -> Result<Joiner, String> {
     let seed =
         getrandom::u64().map_err(|e| format!("failed to get a random seed from the OS: {e}"))?;
 
+    let configured = InitialCluster::listed(&config.name, urls_map, &config.initial_cluster_token);
+    let affiliation = if !config.join.is_empty() {
+        Affiliation::Any
+    } else if config.initial_cluster_state == "existing" {
+        Affiliation::Existing(configured)
+    } else {
+        Affiliation::Configured(configured)
+    };
+
     Ok(Joiner {
         new_id: api::identity::member_id(&peer_urls, "", Some(seed)),
         name: (config.name != DEFAULT_NAME).then(|| config.name.clone()),
         peer_urls,
         initial,
         restores: !config.restore_url.is_empty(),
-        former_members: Vec::new(),
-        former_learner_urls: Vec::new(),
-        may_replace: false,
+        affiliation,
         max_learners: usize::try_from(config.max_learners).unwrap_or(0),
         needs_spare_slot: config.replica,
+        ..Joiner::default()
     })
 }
 

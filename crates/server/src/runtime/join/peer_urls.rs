@@ -1,23 +1,62 @@
 //! Detects a member whose stored peer URLs differ from `--initial-advertise-peer-urls`.
 
-use super::url_strings;
-use crate::config::{self, Config};
-use api::MemberId;
-use api::pb::etcdserverpb as pb;
-use std::collections::BTreeSet;
+use crate::config::{self, Config, Url};
+use api::pb::oxetcdpb::Relocation;
+use member::Member;
+use member::moves::PeerFlags;
 
-/// Logs a warning with the fix if member `id` is stored with other peer URLs than it advertises.
-/// The member still starts, because Go etcd ignores the flag after the first start.
-pub fn warn_of_mismatch(config: &Config, id: MemberId, members: &[pb::Member]) {
-    let Some(own) = members.iter().find(|m| MemberId(m.id) == id) else { return };
-    let configured = url_strings(&config.initial_advertise_peer_urls);
+/// What is needed to tell the doctor about a member that has moved.
+#[derive(Clone)]
+pub struct Addresses {
+    flags: PeerFlags,
+    /// Each certificate's flag and file, with a host that it must be valid for.
+    certificates: Vec<(&'static str, String, String)>,
+}
 
-    // Operators often drop the `--initial-*` flags after the first start.
-    let is_unset =
-        config.initial_advertise_peer_urls == Config::default().initial_advertise_peer_urls;
-    if is_unset || BTreeSet::from_iter(&configured) == BTreeSet::from_iter(&own.peer_ur_ls) {
-        return;
+impl Addresses {
+    pub fn new(config: &Config, flags: PeerFlags) -> Addresses {
+        let mut certificates = Vec::new();
+        for (flag, file, urls) in [
+            ("--peer-cert-file", &config.peer_cert_file, &config.initial_advertise_peer_urls),
+            ("--cert-file", &config.cert_file, &config.advertise_client_urls),
+        ] {
+            let is_checked = |url: &&Url| url.as_str().starts_with("https:") && !file.is_empty();
+            let hosts = urls.iter().filter(is_checked).map(|url| url.host.clone());
+            certificates.extend(hosts.map(|host| (flag, file.clone(), host)));
+        }
+        Addresses { flags, certificates }
     }
+
+    /// Returns the advertised peer URLs, unless they are the member's `stored` ones.
+    pub async fn relocation(&self, stored: &[String], is_readdressed: bool) -> Option<Relocation> {
+        let peer_urls = self.flags.moved_to(stored)?.to_vec();
+
+        let certificates = self.certificates.clone();
+        let check = |(flag, file, host): (&str, String, String)| {
+            let reason = tls::check_cert_host(&file, &host).err()?;
+            Some(format!("its {flag} {file} does not fit its new address ({reason})"))
+        };
+        let checked = tokio::task::spawn_blocking(move || {
+            certificates.into_iter().filter_map(check).collect()
+        });
+
+        let certificate_problems = checked.await.unwrap_or_default();
+        Some(Relocation { peer_urls, certificate_problems, is_readdressed })
+    }
+}
+
+/// Logs a warning with the fix if the member is stored with other peer URLs than it advertises.
+/// It still starts, because Go etcd ignores the flag after the first start.
+pub fn warn_of_mismatch<T>(config: &Config, member: &Member<T>) {
+    let id = member.identity().member_id;
+    let members = member.applied().members();
+    let Some(own) = members.iter().find(|m| m.id == id.0) else { return };
+
+    let expected = member.moves().pending(id, &own.peer_ur_ls).unwrap_or(&own.peer_ur_ls);
+    let flags = member.peer_flags();
+    let Some(configured) = flags.moved_to(&own.peer_ur_ls).and(flags.moved_to(expected)) else {
+        return;
+    };
 
     let configured = configured.join(",");
     let listed = config::initial_members(config).map_or(0, |members| members.len());
@@ -32,7 +71,9 @@ pub fn warn_of_mismatch(config: &Config, id: MemberId, members: &[pb::Member]) {
         ),
         false => format!(
             "peers connect to the stored URLs. If this member has moved, run `etcdctl member \
-             update {id:x} --peer-urls={configured}`; otherwise correct the flag"
+             update {id:x} --peer-urls={configured}`. If the cluster has no quorum because its \
+             members have moved, stop each, and run `etcdutl readdress NAME=PEER-URL,... --data-dir \
+             DIR`. Otherwise correct the flag"
         ),
     };
 

@@ -27,7 +27,8 @@ mod swap;
 
 pub use order::{AcceptedOrder, Order, OrderKind, RecoveryRole};
 pub(crate) use rebuild::Rebuild;
-pub use restart::{Admission, Restart, RestartCause, Start, quarantine};
+pub use restart::{Restart, RestartCause, quarantine};
+pub(crate) use survivor::apply_entry;
 pub use survivor::{Survivor, successor, successor_id, successors};
 pub(crate) use swap::keep_backend;
 pub use swap::{
@@ -36,9 +37,10 @@ pub use swap::{
 };
 
 use crate::incoming::{IncomingSnapshot, SnapshotReceiver, SyncedSnapshot};
-use crate::lifecycle::boot::is_sole_voter;
+use crate::lifecycle::inspection::is_sole_voter;
+use crate::moves::Moves;
 use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
-use crate::{BootConfig, Fatal, Provenance, Relation};
+use crate::{Action, BootConfig, Booted, Fatal, Member, Provenance, Relation};
 use api::{LogIndex, LogPosition, MemberId, Term};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,13 +62,14 @@ pub type Peers = BTreeMap<String, MemberStatus>;
 /// The next thing that a member under repair must do.
 #[derive(Debug)]
 pub enum RepairStep<'a> {
-    /// The WAL has been rebuilt. Start again.
+    /// The WAL has been rebuilt. Call [`Repair::start`].
     Restart,
     /// The files have been set aside. Join the cluster as a machine without data.
     Rejoin,
-    /// Send this request to these peer URLs in turn. Pass the first database to [`Repair::finish`].
+    /// Send this request to these peer URLs in turn. Pass the first database to [`Repair::finish`],
+    /// or else call [`Repair::wait`].
     Download(DatabaseRequest, Vec<(&'a str, &'a MemberStatus)>),
-    /// Try to start again later. The text says why the repair cannot proceed.
+    /// Call [`Repair::start`] after an election timeout. The text gives the obstacle.
     Wait(String),
 }
 
@@ -76,6 +79,11 @@ pub struct Repair {
     secret: [u8; 16],
     can_rejoin: bool,
     started_ms: u64,
+    /// The error of the latest attempt to start.
+    error: Fatal,
+    actions: Vec<Action>,
+    /// The obstacle that was last logged.
+    obstacle: String,
 }
 
 impl Repair {
@@ -107,10 +115,26 @@ impl Repair {
             || (is_snap_empty && has_peers && boot.force_new_cluster.is_none())
     }
 
-    /// Begins a repair at `now_ms`. `secret` must be random. `can_rejoin` says whether the flags
-    /// let the member join by itself once it has no data.
-    pub fn new(boot: BootConfig, now_ms: u64, secret: [u8; 16], can_rejoin: bool) -> Repair {
-        Repair { boot, secret, can_rejoin, started_ms: now_ms }
+    /// Begins the repair of `error` at `now_ms`. `secret` must be random. `can_rejoin` says whether
+    /// the flags let the member join by itself once it has no data.
+    pub fn new(
+        boot: BootConfig,
+        error: Fatal,
+        now_ms: u64,
+        secret: [u8; 16],
+        can_rejoin: bool,
+    ) -> Repair {
+        tracing::warn!(reason = error.cause(), "this member cannot start; trying to repair it");
+        let obstacle = String::new();
+        Repair {
+            boot,
+            secret,
+            can_rejoin,
+            started_ms: now_ms,
+            error,
+            actions: Vec::new(),
+            obstacle,
+        }
     }
 
     /// Returns the status that the peer port must report during the repair.
@@ -125,16 +149,67 @@ impl Repair {
         let listed = peers.values().map(|peer| &peer.provenance);
         let listed = listed.filter(|peer| peer.history.lineage == own.history.lineage);
 
+        let moves = Moves::load(&self.boot.disk, &self.boot.layout()).unwrap_or_default();
         let members = listed.chain([&own]).flat_map(|provenance| &provenance.members);
-        members.flat_map(|(_, urls)| urls.clone()).collect()
+        members.flat_map(|(id, urls)| moves.urls(*id, urls)).collect()
     }
 
-    /// Decides what to do about the `error` of the latest attempt to start, and makes the changes
-    /// that need no download.
+    /// Decides what to do about the latest attempt to start, and makes the changes that need no
+    /// download.
     ///
     /// # Errors
-    /// The disk failed, or the files cannot be repaired.
+    /// The disk failed, the files cannot be repaired, or the repair gives up.
     pub fn next_step<'a>(
+        &mut self,
+        now_ms: u64,
+        peers: &'a Peers,
+    ) -> Result<RepairStep<'a>, Fatal> {
+        let step = self.step_for(now_ms, &self.error, peers)?;
+        match &step {
+            RepairStep::Restart => self.record(Action::RepairWal)?,
+            RepairStep::Wait(obstacle) => self.wait(now_ms, obstacle)?,
+            RepairStep::Rejoin | RepairStep::Download(..) => {}
+        }
+        Ok(step)
+    }
+
+    /// Tries to start the member again. Returns `None` if the repair must go on.
+    ///
+    /// # Errors
+    /// The start has failed in a way that no repair can help.
+    pub fn start<T>(&mut self, now_ms: u64) -> Result<Option<Booted<T>>, Fatal> {
+        let wall_ms = self.boot.wall_ms + (now_ms - self.boot.now_ms);
+
+        match Member::boot(BootConfig { now_ms, wall_ms, ..self.boot.clone() }) {
+            Ok(mut booted) => {
+                for action in &self.actions {
+                    booted.0.record_action(*action);
+                }
+                Ok(Some(booted))
+            }
+            Err(error) if Repair::applies_to(&error) => {
+                self.error = error;
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Notes that the repair has taken `action`. It takes each only once, because a disk that
+    /// damages each new file must not be filled with copies.
+    fn record(&mut self, action: Action) -> Result<(), Fatal> {
+        if self.actions.contains(&action) {
+            return Err(Fatal::Corrupt(format!(
+                "the repaired files were bad again; check the disk. The error was: {}",
+                self.error.cause()
+            )));
+        }
+
+        self.actions.push(action);
+        Ok(())
+    }
+
+    fn step_for<'a>(
         &self,
         now_ms: u64,
         error: &Fatal,
@@ -166,17 +241,11 @@ impl Repair {
         receiver.begin(LogIndex(0)).map_err(|e| Fatal::writing(&staging.snap, &e))
     }
 
-    /// Makes `database`, which came from `source`, the member's backend. `error` is what the repair
-    /// is for.
+    /// Makes `database`, which came from `source`, the member's backend.
     ///
     /// # Errors
     /// The database is invalid, or the disk failed.
-    pub fn finish(
-        &self,
-        database: SyncedSnapshot,
-        source: &MemberStatus,
-        error: &Fatal,
-    ) -> Result<(), Fatal> {
+    pub fn finish(&mut self, database: SyncedSnapshot, source: &MemberStatus) -> Result<(), Fatal> {
         let disk = &self.boot.disk;
         let staging = self.boot.layout().staging();
         disk.rename(database.path(), &staging.db)
@@ -189,20 +258,26 @@ impl Repair {
         let rebuild = Rebuild::prepare(&self.boot, &mut store)?;
         drop(store);
 
-        match rebuild {
-            Some(rebuild) => rebuild.replace_all(&self.boot, source, error.cause()),
-            None => Err(Fatal::WalDamaged("the WAL was damaged during the repair".into())),
+        let Some(rebuild) = rebuild else {
+            return Err(Fatal::WalDamaged("the WAL was damaged during the repair".into()));
+        };
+        rebuild.replace_all(&self.boot, source, self.error.cause())?;
+        self.record(Action::Resync)
+    }
+
+    /// Notes that `obstacle` keeps the repair from proceeding.
+    ///
+    /// # Errors
+    /// The repair has waited for long enough, so the process must exit with this advice.
+    pub fn wait(&mut self, now_ms: u64, obstacle: &str) -> Result<(), Fatal> {
+        if obstacle != self.obstacle {
+            tracing::warn!(status = obstacle, "waiting to repair this member");
+            self.obstacle = obstacle.to_owned();
         }
-    }
+        if !self.has_lasted(now_ms, GIVE_UP_ELECTIONS) {
+            return Ok(());
+        }
 
-    /// Returns whether the repair has waited for long enough, and should [give up](Self::give_up).
-    pub fn is_overdue(&self, now_ms: u64) -> bool {
-        self.has_lasted(now_ms, GIVE_UP_ELECTIONS)
-    }
-
-    /// Ends a repair of `error` that `obstacle` has kept from proceeding. Returns the error to exit
-    /// with.
-    pub fn give_up(&self, error: &Fatal, obstacle: &str) -> Fatal {
         // The next start may serve the pages that are intact, as it would without autopilot.
         let layout = self.boot.layout();
         let marker = Restart::load(&self.boot.disk, &layout).ok().flatten();
@@ -210,12 +285,12 @@ impl Repair {
             let _ = Restart::remove(&self.boot.disk, &layout);
         }
 
-        Fatal::Corrupt(format!(
+        Err(Fatal::Corrupt(format!(
             "cannot repair this member ({obstacle}). No file was deleted. Start the other \
              members and then this one. If the majority is lost, run etcdctl cluster recover, or \
              restore a backup if no member is intact. The repair is needed because: {}",
-            error.cause()
-        ))
+            self.error.cause()
+        )))
     }
 
     fn has_lasted(&self, now_ms: u64, elections: u64) -> bool {
@@ -254,7 +329,8 @@ impl Repair {
             return Ok(step);
         }
 
-        let restart = Restart::new(error.cause(), RestartCause::Stale(floor));
+        let cause = RestartCause::Stale(floor);
+        let restart = Restart { reason: error.cause(), cause, ..Restart::default() };
         restart.save(&self.boot.disk, &self.boot.layout())?;
         Ok(RepairStep::Wait(
             "it cannot copy a database, so it will start with the entries that it has".into(),
@@ -269,7 +345,7 @@ impl Repair {
     ) -> Result<RepairStep<'a>, Fatal> {
         let mut store = match self.boot.open_verified_store() {
             Ok(store) => store,
-            Err(e) if Repair::applies_to(&e) => return self.next_step(now_ms, &e, peers),
+            Err(e) if Repair::applies_to(&e) => return self.step_for(now_ms, &e, peers),
             Err(e) => return Err(e),
         };
 
@@ -280,7 +356,7 @@ impl Repair {
 
         if rebuild.loses_entries() {
             let local_id = rebuild.identity().member_id;
-            if is_sole_voter(&self.boot, &store, rebuild.entries(), local_id) {
+            if is_sole_voter(&self.boot, Some(&store), rebuild.entries(), local_id) {
                 return Err(Fatal::Corrupt(format!(
                     "{}. The WAL cannot be rebuilt, because no other member has the lost entries",
                     error.cause()
@@ -299,9 +375,13 @@ impl Repair {
     }
 
     fn repair_backend<'a>(&self, error: &Fatal, peers: &'a Peers) -> Result<RepairStep<'a>, Fatal> {
-        let Some(own) = self.provenance()?.filter(|own| own.history.lineage.is_complete()) else {
+        let Some(mut own) = self.provenance()?.filter(|own| own.history.lineage.is_complete())
+        else {
             return Ok(RepairStep::Wait(UNKNOWN_LINEAGE.into()));
         };
+        if !self.boot.has_backend()? {
+            own.evidence.replace_backend();
+        }
         let Some(log) = self.read_log_bounds()? else { return self.rejoin(error, peers) };
 
         let no_witnesses = BTreeSet::new();

@@ -3,63 +3,45 @@
 //! The file `member/quarantine` carries the answer across the restart. If the start fails,
 //! [`Repair`](super::Repair) replaces the files that the cause calls for.
 
-use crate::format::{self, FormatError};
-use crate::{Divergence, Fatal, Fit, Layout, Provenance};
+use crate::format::{self, Stored};
+use crate::{Divergence, Fatal, Layout, Provenance};
 use api::{LogIndex, LogPosition};
 use disk::SharedDisk;
-use std::io;
-
-/// Maximum size of the marker file that is read, in bytes.
-const MARKER_BYTES_MAX: u64 = 64 << 10;
+use serde::{Deserialize, Serialize};
 
 /// A doubt about the data, which keeps the member in quarantine until a start has settled it.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Restart {
     /// The error that stopped the member.
     pub reason: String,
     pub cause: RestartCause,
     /// The last entry that the member had applied, or 0 if that is unknown.
     pub applied: LogIndex,
-}
-
-/// The circumstances of a start that finds a [`Restart`].
-#[derive(Clone, Copy, Debug)]
-pub struct Start {
-    pub fit: Fit,
-    /// The index of the last entry in the WAL.
-    pub last: LogIndex,
-    /// The backend's consistent index, which is 0 if the backend was missing.
-    pub applied: LogIndex,
-    /// Whether `--force-new-cluster` is set.
-    pub is_forced: bool,
-    pub has_autopilot: bool,
-}
-
-/// What a start must do about a [`Restart`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Admission {
-    /// Run, if all pages of the backend are intact.
-    Run,
-    /// Replay the WAL without changing the backend, and run only if that yields the majority's
-    /// state.
-    Compare(Divergence),
-    /// Fail, so that a repair or an operator replaces the files.
-    Refuse,
+    /// The last entry that its backend had. Release 0.1.0 recorded neither this nor the digest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flushed: Option<LogIndex>,
+    /// The state digest at `applied`, if the member has diverged and was not compacting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub digest: Option<u64>,
 }
 
 /// What may be wrong with a quarantined member's data.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum RestartCause {
     /// A read of the backend failed. The quarantine ends when all pages prove to be intact.
     /// Otherwise a repair replaces the backend with a peer's.
+    #[default]
     Damaged,
-    /// The state differs from the majority's. The quarantine ends when a start from the files
-    /// yields the majority's state. A repair replaces the backend with that of a witness.
+    /// The state differs from the majority's. The quarantine ends when the files hold other data.
+    /// A repair replaces the backend with that of a witness.
     Diverged(Divergence),
     /// The log lacks entries that this member has acknowledged, up to this position at most.
     /// The member starts, as Go etcd does, but with a vote floor.
     Stale(LogPosition),
     /// Like `Stale`, but autopilot first tries to replace the backend with a peer's.
+    #[serde(alias = "rejoining")]
     Resyncing(LogPosition),
     /// An operator has put these files back with `etcdutl undo-repair`. They are out of date, so
     /// they may only start a new cluster.
@@ -67,47 +49,41 @@ pub enum RestartCause {
 }
 
 impl Restart {
-    /// Returns a doubt about data whose applied index is unknown.
-    pub fn new(reason: String, cause: RestartCause) -> Restart {
-        Restart { reason, cause, applied: LogIndex(0) }
+    /// Returns the index whose state digest [`Restart::describes`] needs, if any.
+    pub fn digest_index(&self) -> Option<LogIndex> {
+        let RestartCause::Diverged(majority) = &self.cause else { return None };
+        Some(if self.digest.is_some() { self.applied } else { majority.index })
     }
 
-    /// Decides whether the member may `start`, and adds to `provenance` what it must then remember.
-    pub fn admit(&self, start: Start, provenance: &mut Provenance) -> Admission {
-        if start.fit == Fit::Other {
-            return Admission::Run;
+    /// Returns whether the doubt is about a backend at `applied` and a log that ends at `last`.
+    /// `digest` is what they yield at [`Restart::digest_index`], if they can be replayed to there.
+    pub fn describes(&self, applied: LogIndex, last: LogIndex, digest: Option<u64>) -> bool {
+        // A flush that was running may have advanced the backend, but nothing takes it back.
+        let first = self.flushed.unwrap_or_default().max(LogIndex(1));
+        let has_same_indexes = self.applied == LogIndex(0)
+            || ((first..=self.applied).contains(&applied) && last >= self.applied);
+
+        match (&self.cause, digest, self.digest) {
+            (RestartCause::Diverged(_), ..) if failpoint::mutant!("quarantineIgnored") => false,
+            (RestartCause::Diverged(_), Some(digest), Some(wrong)) => digest == wrong,
+            (RestartCause::Diverged(majority), Some(digest), None) => digest != majority.digest,
+            (RestartCause::Diverged(_) | RestartCause::Undone, ..) => has_same_indexes,
+
+            // Whatever its files, the member has once acknowledged the entries.
+            (RestartCause::Stale(_) | RestartCause::Resyncing(_) | RestartCause::Damaged, ..) => {
+                true
+            }
         }
+    }
 
-        // The files in doubt had a backend at or before `applied`, and a log that reached it.
-        let is_backend_replaced = !(LogIndex(1)..=self.applied).contains(&start.applied);
-        let is_replaced =
-            self.applied > LogIndex(0) && (is_backend_replaced || start.last < self.applied);
-
-        match &self.cause {
-            RestartCause::Damaged => Admission::Run,
-
-            // Other data cannot be replayed to the recorded index, so the witnesses decide again.
-            RestartCause::Diverged(majority) if is_replaced => {
-                for witness in &majority.witnesses {
-                    provenance.evidence.dispute(*witness, start.last.min(self.applied));
-                }
-                Admission::Run
+    /// Adds to `provenance` what the member must remember once it starts in spite of this doubt.
+    pub fn hand_over(&self, provenance: &mut Provenance) {
+        match self.cause {
+            RestartCause::Stale(floor) | RestartCause::Resyncing(floor) => {
+                provenance.floor.raise(floor);
             }
-            RestartCause::Diverged(_) if start.is_forced => Admission::Refuse,
-            RestartCause::Diverged(majority) => Admission::Compare(majority.clone()),
-
-            RestartCause::Resyncing(_) if start.has_autopilot => Admission::Refuse,
-            RestartCause::Resyncing(floor) | RestartCause::Stale(floor) => {
-                provenance.floor.raise(*floor);
-                Admission::Run
-            }
-
-            RestartCause::Undone if start.is_forced => {
-                provenance.is_forced = false;
-                Admission::Run
-            }
-            RestartCause::Undone if is_replaced => Admission::Run,
-            RestartCause::Undone => Admission::Refuse,
+            RestartCause::Undone => provenance.is_forced = false,
+            RestartCause::Damaged | RestartCause::Diverged(_) => {}
         }
     }
 
@@ -116,29 +92,19 @@ impl Restart {
     /// # Errors
     /// The disk failed, or the file has a newer format.
     pub fn load(disk: &SharedDisk, layout: &Layout) -> Result<Option<Restart>, Fatal> {
-        let path = layout.quarantine();
-        let bytes = match disk.read(&path, MARKER_BYTES_MAX) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(e) if e.kind() == io::ErrorKind::InvalidData => Vec::new(),
-            Err(e) => return Err(Fatal::reading(&path, &e)),
-        };
-
-        match format::decode_restart(&bytes) {
-            Ok(restart) => Ok(Some(restart)),
-            Err(FormatError::Newer(version)) => Err(format::newer_file(&path, version)),
+        Ok(match format::read(disk, &layout.quarantine(), format::parse)? {
+            Stored::Intact(restart) => Some(restart),
+            Stored::Missing => None,
             // Peers find a divergent or outdated member again, so it is enough to check the files.
-            Err(FormatError::Damaged) => {
-                Ok(Some(Restart::new("unknown reason".into(), RestartCause::Damaged)))
+            Stored::Damaged => {
+                Some(Restart { reason: "unknown reason".into(), ..Restart::default() })
             }
-        }
+        })
     }
 
     /// Durably creates or replaces the marker file.
     pub(crate) fn save(&self, disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
-        let path = layout.quarantine();
-        let json = format::encode_restart(self);
-        disk.write_atomically(&path, &json).map_err(|e| Fatal::writing(&path, &e))
+        format::write(disk, &layout.quarantine(), self)
     }
 
     /// Durably removes the marker file, if there is one.
@@ -146,12 +112,7 @@ impl Restart {
     /// # Errors
     /// The disk failed.
     pub fn remove(disk: &SharedDisk, layout: &Layout) -> Result<(), Fatal> {
-        let path = layout.quarantine();
-        let result = match disk.remove_file(&path) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| disk.sync_dir(&layout.member)),
-        };
-        result.map_err(|e| Fatal::writing(&path, &e))
+        format::remove(disk, &layout.quarantine())
     }
 
     /// Returns the error that keeps the member from starting while the quarantine lasts.
@@ -205,6 +166,13 @@ pub fn quarantine(
         _ => return Ok(false),
     };
 
-    Restart { reason: reason.clone(), cause, applied: applied.index() }.save(disk, layout)?;
+    let mut marker =
+        Restart { reason: reason.clone(), cause, applied: applied.index(), ..Restart::default() };
+    if let Fatal::Diverged(..) = error {
+        marker.flushed = Some(LogIndex(applied.db_snapshot_point().position));
+        marker.digest = applied.digests().remove(&applied.index());
+    }
+
+    marker.save(disk, layout)?;
     Ok(can_repair)
 }

@@ -159,24 +159,22 @@ fn revision_after_recovery(
     Ok(bumped)
 }
 
-/// Applies `entries`, which must follow the consistent index of `store`, and flushes the result.
+/// Applies `entry`, which must follow the consistent index of `store`.
+pub(crate) fn apply_entry(store: &mut Store, entry: &Entry) -> Result<(), Fatal> {
+    match entry.kind {
+        EntryKind::Normal => Ok(store.apply(entry).map(drop)?),
+        EntryKind::ConfChange => Ok(store.apply_conf_change(entry).map(drop)?),
+        EntryKind::ConfChangeV2 => Err(Fatal::Corrupt(format!(
+            "WAL entry {} has type ConfChangeV2, which etcd never writes",
+            entry.index
+        ))),
+    }
+}
+
+/// Applies `entries`, and flushes the result.
 fn apply_entries(store: &mut Store, entries: &[Entry]) -> Result<(), Fatal> {
     for entry in entries {
-        match entry.kind {
-            EntryKind::Normal => {
-                store.apply(entry)?;
-            }
-            EntryKind::ConfChange => {
-                store.apply_conf_change(entry)?;
-            }
-            EntryKind::ConfChangeV2 => {
-                return Err(Fatal::Corrupt(format!(
-                    "WAL entry {} has type ConfChangeV2, which etcd never writes",
-                    entry.index
-                )));
-            }
-        }
-
+        apply_entry(store, entry)?;
         if store.overlay_bytes() > FLUSH_BYTES {
             flush(store)?;
         }

@@ -13,7 +13,7 @@
 //! overwrites an earlier `damaged/N`. Only an undo empties one, by putting its files back in use.
 
 use super::restart::{Restart, RestartCause};
-use crate::format::{self, FormatError};
+use crate::format::{self, Stored};
 use crate::{Fatal, Layout, Provenance};
 use api::{ClusterId, Identity, LogIndex, LogPosition};
 use disk::{File, LockKind, OpenOptions, SharedDisk};
@@ -21,8 +21,6 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Maximum size of a plan that is read, in bytes.
-const PLAN_BYTES_MAX: u64 = 1 << 20;
 /// Number of bytes that are copied at a time.
 const COPY_BYTES: u64 = 1 << 20;
 /// Name of the finished plan in `damaged/N`.
@@ -41,8 +39,6 @@ pub(super) enum Scope {
 /// The contents of `repair.plan`. See [`mod@format`] for how they may change.
 #[derive(Debug, Serialize, Deserialize)]
 struct Plan {
-    #[serde(default)]
-    version: u32,
     reason: String,
     scope: Scope,
     /// The number of the directory that receives the old files.
@@ -61,7 +57,6 @@ struct Plan {
 impl Plan {
     fn new(reason: String, scope: Scope) -> Plan {
         Plan {
-            version: format::VERSION,
             reason,
             scope,
             number: 0,
@@ -116,12 +111,12 @@ pub fn kept_files(disk: &SharedDisk, layout: &Layout) -> Result<Vec<KeptFiles>, 
         let kept = layout.kept(number);
 
         // A newer plan may hold a vote floor, which must not be overlooked after a rollback.
-        let path = kept.data.join(FINISHED_PLAN);
-        let plan = match read_plan(disk, &path) {
-            Ok(Ok(plan)) => Some(plan),
-            Ok(Err(FormatError::Newer(version))) => return Err(format::newer_file(&path, version)),
-            Ok(Err(FormatError::Damaged)) | Err(_) => None,
-        };
+        let plan: Option<Plan> =
+            match format::read(disk, &kept.data.join(FINISHED_PLAN), format::parse) {
+                Ok(Stored::Intact(plan)) => Some(plan),
+                Err(newer @ Fatal::Config(_)) => return Err(newer),
+                _ => None,
+            };
 
         all.push(KeptFiles {
             number,
@@ -156,7 +151,7 @@ pub fn undo(disk: &SharedDisk, layout: &Layout, kept: &KeptFiles) -> Result<Path
         let reason = format!("an operator has undone repair {}", kept.number);
         let applied = store::read_consistent_index(disk.clone(), &layout.kept(kept.number).db);
         let applied = applied.unwrap_or_default();
-        let marker = Restart { reason, cause: RestartCause::Undone, applied };
+        let marker = Restart { reason, cause: RestartCause::Undone, applied, ..Restart::default() };
         marker.save(disk, &layout.kept(kept.number))?;
     }
 
@@ -274,13 +269,14 @@ pub fn resume(disk: &SharedDisk, layout: &Layout) -> Result<Resumed, Fatal> {
     }
 
     let _lock = lock(disk, layout)?;
-    let plan = match read_plan(disk, &path).map_err(|e| Fatal::reading(&path, &e))? {
-        Ok(plan) => plan,
-        Err(FormatError::Newer(version)) => return Err(format::newer_file(&path, version)),
-        Err(FormatError::Damaged) => {
+    let plan: Plan = match format::read(disk, &path, format::parse)? {
+        Stored::Intact(plan) => plan,
+        // Another process has finished it meanwhile.
+        Stored::Missing => return Ok(Resumed::Nothing),
+        Stored::Damaged => {
             return Err(Fatal::Corrupt(format!(
-                "a repair was interrupted, and its plan {} is damaged; move the data directory \
-                 away, and replace this member",
+                "a repair was interrupted, and its plan {} is damaged; move the data directory away, \
+             and replace this member",
                 path.display()
             )));
         }
@@ -425,13 +421,6 @@ fn remove_dir(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads a plan. The inner error means that the file is readable, but cannot be decoded.
-fn read_plan(disk: &SharedDisk, path: &Path) -> io::Result<Result<Plan, FormatError>> {
-    let json = disk.read(path, PLAN_BYTES_MAX)?;
-    Ok(format::parse(&json))
-}
-
 fn write_plan(disk: &SharedDisk, layout: &Layout, plan: &Plan) -> io::Result<()> {
-    let json = serde_json::to_vec_pretty(plan).expect("a plan has no maps");
-    disk.write_atomically(&layout.repair_plan(), &json)
+    disk.write_atomically(&layout.repair_plan(), &format::encode(plan))
 }

@@ -199,8 +199,8 @@ fn backend_has_the_same_state_with_and_without_its_side_files() {
 fn stamp_names_the_member_that_made_the_last_commit() {
     let store = open(&disk_with(&fixture(DB), &[CHECKSUMS])).unwrap();
 
-    assert!(!store.has_foreign_writer(IDENTITY.member_id));
-    assert!(store.has_foreign_writer(MemberId(2)));
+    assert_eq!(store.last_writer(IDENTITY.member_id), store::Writer::Own);
+    assert_eq!(store.last_writer(MemberId(2)), store::Writer::Peer);
 }
 
 #[test]

@@ -94,7 +94,8 @@ fn provenance() -> Provenance {
     let evidence = Evidence {
         copied_at: LogIndex(6),
         vetted: [(MemberId(2), LogIndex(7))].into(),
-        disputed: [(MemberId(3), LogIndex(8))].into(),
+        disputed: [(MemberId(3), member::Dispute { index: LogIndex(8), backend: None })].into(),
+        backend: 0,
     };
 
     Provenance {

@@ -29,6 +29,7 @@ fn running() -> PeerStatus {
         max_learners: Some(2),
         is_replica: true,
         installed_index: LogIndex(6),
+        configured_cluster: None,
         confirmed: LogIndex(0),
     }))
 }

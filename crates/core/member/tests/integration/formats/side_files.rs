@@ -77,9 +77,14 @@ fn quarantine_is_read_and_reproduced() {
         ("quarantine/stale", &stale, false, RestartCause::Stale(floor)),
         ("quarantine/resyncing", &stale, true, RestartCause::Resyncing(floor)),
     ] {
-        assert_reproduces(name, &marker_for(error, has_autopilot));
+        // Release 0.1.0 ignores the fields that name the diverged data.
+        let written = String::from_utf8(marker_for(error, has_autopilot)).unwrap();
+        let old_fields =
+            written.split_once(",\n  \"flushed\"").map(|(old, _)| format!("{old}\n}}"));
+        assert_reproduces(name, old_fields.unwrap_or(written).as_bytes());
 
-        let expected = Restart { reason: REASON.into(), cause, applied: LogIndex(2) };
+        let expected =
+            Restart { reason: REASON.into(), cause, applied: LogIndex(2), ..Restart::default() };
         assert_eq!(load_marker(&fixture(name)), expected);
         assert_eq!(load_marker(&with_unknown_field(&fixture(name), "cause")), expected);
     }
