@@ -1,7 +1,7 @@
 //! `etcdutl`, the offline administration tool.
 //!
 //! * `status`, `hashkv`, `restore`, `split`, `defrag`, `migrate`, `recover`, `auth`, `bbolt`,
-//!   `check` and `shadow` implement the commands listed in [`PROGRAM`].
+//!   `readdress`, `check` and `shadow` implement the commands listed in [`PROGRAM`].
 //! * [`dump`] implements the `etcd-dump-logs` program.
 //! * [`snapshot_status`] and [`snapshot_restore`] also back the two legacy `etcdctl snapshot`
 //!   commands.
@@ -31,6 +31,7 @@ mod member_state;
 
 mod migrate;
 mod pages;
+mod readdress;
 mod recover;
 mod restore;
 mod shadow;
@@ -114,6 +115,7 @@ const COMMANDS: &[Command] = &[
         run: Some(undo_repair::run),
         ..Command::EMPTY
     },
+    readdress::COMMAND,
     shadow::COMMAND,
     Command {
         usage: "defrag",
