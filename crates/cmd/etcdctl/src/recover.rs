@@ -88,6 +88,9 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         None => describe_rejoin(view),
     };
     print_line(plan)?;
+    if survivors.iter().any(|survivor| !survivor.assessment.moved_to.is_empty()) {
+        print_line(format!("{}.", advise_move(&survivors)))?;
+    }
 
     if call.parsed.is_true("dry-run") {
         return Ok(());
@@ -217,6 +220,13 @@ fn find_survivors(respondents: Vec<Respondent>) -> Result<Vec<Respondent>, Strin
                 other.endpoint, first.endpoint
             ));
         }
+        if is_same_cluster && !is_seen && !other.assessment.moved_to.is_empty() {
+            return Err(format!(
+                "{} is running at a new address. {}",
+                other.endpoint,
+                advise_move(&respondents)
+            ));
+        }
         if is_same_cluster && !is_seen && view.obstacle.is_empty() {
             return Err(format!(
                 "{} is running, but {} cannot reach its peer URL; repair the network between them",
@@ -226,6 +236,16 @@ fn find_survivors(respondents: Vec<Respondent>) -> Result<Vec<Respondent>, Strin
     }
 
     Ok(respondents.into_iter().filter(|r| r.cluster_id() == cluster_id(&view)).collect())
+}
+
+/// Returns the remedy for `members` of which some have moved to new peer URLs.
+fn advise_move(members: &[Respondent]) -> String {
+    let new_urls = members.iter().map(|m| (m.member_id(), &m.assessment.moved_to[..]));
+    format!(
+        "Members that have only moved need no recovery: stop each, run {} with NAME=PEER-URL added \
+         for any other member that has moved, and start it again",
+        crate::text::readdress_command(new_urls)
+    )
 }
 
 fn describe_members(view: &Assessment) -> String {

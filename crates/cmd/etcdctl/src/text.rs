@@ -39,3 +39,10 @@ pub fn aligned(rows: &[Vec<String>]) -> String {
     };
     rows.iter().map(line).collect()
 }
+
+/// Returns the command that tells a stopped member the new peer URLs of the members with these IDs.
+pub fn readdress_command<'a>(moved: impl Iterator<Item = (u64, &'a [String])>) -> String {
+    let pairs = moved.flat_map(|(id, urls)| urls.iter().map(move |url| format!("{id:x}={url}")));
+    let list = Vec::from_iter(pairs).join(",");
+    format!("etcdutl readdress {} --data-dir DIR", shell_quoted(&list))
+}

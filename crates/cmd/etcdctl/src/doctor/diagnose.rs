@@ -6,6 +6,7 @@ use super::{Diagnostics, Finding, Member, Scrape, State, progress, reachability,
 use crate::hints;
 use crate::text::{age, shell_quoted, size};
 use api::pb::oxetcdpb::PeerProcess;
+use member::Tally;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Recommended maximum number of voters, from etcd's documentation. More voters slow down writes
@@ -56,7 +57,10 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     check_identities(diagnostics, &mut findings);
     trust::check(diagnostics, &mut findings);
     progress::check_stalls(diagnostics, &mut findings);
-    check_quorum(diagnostics, &mut findings);
+    let has_moved = super::addresses::check(diagnostics, &mut findings);
+    if !has_moved {
+        check_quorum(diagnostics, &mut findings);
+    }
     check_alarms(diagnostics, &mut findings);
     reachability::check(diagnostics, &mut findings);
     progress::check_probes(diagnostics, &mut findings);
@@ -937,15 +941,15 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 
     // Group the hashes by compact revision. A hash covers only the revisions after the last
     // compaction, so hashes from different groups are not comparable.
-    let mut groups: BTreeMap<i64, MembersByHash<'_>> = BTreeMap::new();
+    let mut hashes: BTreeMap<i64, Vec<(&Member, u32)>> = BTreeMap::new();
     for member in &diagnostics.members {
         let Some(hash) = member.hash else { continue };
-        let by_hash = groups.entry(hash.compacted).or_default();
-        by_hash.entry(hash.hash).or_default().push(member);
+        hashes.entry(hash.compacted).or_default().push((member, hash.hash));
     }
 
-    let hashed: usize = groups.values().flat_map(BTreeMap::values).map(Vec::len).sum();
-    let quorum = voters(diagnostics).count().max(hashed) / 2 + 1;
+    let voter_count = voters(diagnostics).count().max(hashes.values().map(Vec::len).sum());
+    let groups: BTreeMap<i64, Tally<u32, &Member>> =
+        hashes.into_iter().map(|(revision, group)| (revision, Tally::from_iter(group))).collect();
 
     // The members know whose database is only a copy. If they dispute, a majority proves nothing.
     let mut scrapes = diagnostics.members.iter().filter_map(|member| member.scrape.as_ref().ok());
@@ -953,18 +957,17 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         scrapes.any(|scrape| scrape.metrics.sum("oxetcd_state_disputed") == Some(1.0));
 
     // Compare the hashes within each group.
-    for by_hash in groups.values().filter(|by_hash| by_hash.len() > 1) {
-        let agreed = by_hash.iter().find(|(_, members)| members.len() >= quorum && !is_disputed);
-        match agreed {
-            Some((good, _)) => blame_minority(by_hash, *good, findings),
-            None => findings.push(undecided_mismatch(by_hash)),
+    for tally in groups.values().filter(|tally| tally.0.len() > 1) {
+        match tally.majority(voter_count) {
+            Some((good, _)) if !is_disputed => blame_minority(&tally.0, *good, findings),
+            _ => findings.push(undecided_mismatch(&tally.0)),
         }
     }
 
     // Report what could not be compared.
     let mut skipped = diagnostics.unhashed.clone();
     if groups.len() > 1 {
-        let group = |(revision, by_hash): (&i64, &MembersByHash<'_>)| {
+        let group = |(revision, Tally(by_hash)): (&i64, &Tally<u32, &Member>)| {
             format!("{revision} on {}", names(by_hash.values().flatten().copied()))
         };
         let sides: Vec<_> = groups.iter().map(group).collect();

@@ -12,6 +12,7 @@
 //! A member that this host cannot reach, as behind a port-forward, is inspected through one that it
 //! can. `top` and the console use the same data and rules through a [`Sampler`].
 
+mod addresses;
 mod availability;
 mod backup;
 mod diagnose;

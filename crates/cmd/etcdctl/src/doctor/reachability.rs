@@ -128,7 +128,8 @@ fn is_host_outside(members: &[Member]) -> bool {
 /// Reports each member that has not responded, unless one of `findings` already explains that.
 pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let has_finding = |check| findings.iter().any(|finding| finding.check == check);
-    let covers_voters = has_finding("quorum") || has_finding("reach");
+    let has_moved = findings.iter().any(|f| f.check == "address" && f.severity == Critical);
+    let covers_voters = has_finding("quorum") || has_finding("reach") || has_moved;
     let covers_logins = has_finding("auth");
 
     let mut hidden = Vec::new();

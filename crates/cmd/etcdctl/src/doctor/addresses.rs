@@ -1,0 +1,60 @@
+//! Recognizes members that run at other peer URLs than the member list has for them.
+
+use super::Severity::{Critical, Warning};
+use super::diagnose::{cluster_finding, names};
+use super::{Diagnostics, Finding, Member};
+use crate::text::{readdress_command, shell_quoted};
+use api::pb::oxetcdpb::Relocation;
+
+fn relocations(diagnostics: &Diagnostics) -> impl Iterator<Item = (&Member, &Relocation)> {
+    let members = diagnostics.members.iter();
+    members.filter_map(|member| Some((member, member.inspection.as_ref()?.relocation.as_ref()?)))
+}
+
+/// Reports the members that have moved. Returns whether that explains why there is no leader.
+pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) -> bool {
+    for (member, relocation) in relocations(diagnostics) {
+        for problem in &relocation.certificate_problems {
+            let remedy = "issue that certificate again, with the new address among its names";
+            findings.push(member.finding(Critical, "certificate", problem.clone(), remedy));
+        }
+    }
+
+    let has_leader = diagnostics.current().any(|m| m.state.as_ref().is_ok_and(|s| s.leader != 0));
+    if has_leader {
+        findings.extend(relocations(diagnostics).map(update_needed));
+        return false;
+    }
+
+    let moved = || relocations(diagnostics).map(|(member, _)| member);
+    if relocations(diagnostics).all(|(_, relocation)| relocation.is_readdressed) {
+        return false;
+    }
+
+    let problem = format!(
+        "the cluster has no leader, and the member list has other peer URLs for {} than those that \
+         they now advertise, so their peers dial the old ones",
+        names(moved())
+    );
+    let new_urls = relocations(diagnostics).map(|(member, r)| (member.id, &r.peer_urls[..]));
+    let remedy = format!(
+        "stop each member, run this with its data directory, and start it again: {}. Add \
+         NAME=PEER-URL for any other member that has moved",
+        readdress_command(new_urls)
+    );
+    findings.push(cluster_finding(Critical, "address", problem, remedy));
+    true
+}
+
+fn update_needed((member, relocation): (&Member, &Relocation)) -> Finding {
+    let urls = relocation.peer_urls.join(",");
+    let problem =
+        format!("it advertises {urls}, but the member list has {}", member.peer_urls.join(","));
+    let remedy = format!(
+        "if it has moved, run: etcdctl member update {:x} --peer-urls={}; otherwise correct its \
+         --initial-advertise-peer-urls",
+        member.id,
+        shell_quoted(&urls)
+    );
+    member.finding(Warning, "address", problem, remedy)
+}
