@@ -250,6 +250,119 @@ async fn member_that_lost_entries_does_not_elect_one_that_lacks_them() {
     assert_eq!(count_keys(&cluster, 0, "acknowledged-").await, 60);
 }
 
+/// Lets members 0 and 1 acknowledge writes without member 2. Member 1 then loses them, and member 0
+/// starts without its volume. Returns the cluster, in which only member 0 runs.
+async fn lose_entries_and_volume(dir: &TempDir) -> TestCluster {
+    let flags = ["--backend-batch-interval=1h"];
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &flags);
+    cluster.ensure_leader(0).await;
+    for n in 0..60 {
+        if n == 45 {
+            cluster.wait_for_revision(2, 45).await;
+            cluster.kill(2);
+        }
+        cluster.put_with_retry(0, &format!("acknowledged-{n:02}")).await;
+    }
+
+    cluster.kill(1);
+    wipe(&mut cluster, 0);
+    lose_wal_sector(&cluster, 1, "acknowledged-30");
+    cluster.spawn(0);
+    expect_log(cluster.server(0), "starting local member");
+    cluster
+}
+
+#[tokio::test]
+async fn empty_voter_does_not_get_around_a_vote_floor_until_one_command() {
+    let dir = TempDir::for_cluster("empty-voter");
+    let mut cluster = lose_entries_and_volume(&dir).await;
+
+    cluster.spawn(1);
+    expect_log(cluster.server(0), "votes only for members that have them");
+    cluster.spawn(2);
+    expect_log(cluster.server(2), "received MsgPreVoteResp rejection");
+    expect_log(cluster.server(1), "rejected MsgPreVote");
+    assert!(!(0..3).any(|n| cluster.server(n).log().contains("became leader")));
+
+    let resume = ["--endpoints", &cluster.url(1), "cluster", "resume", "--yes"];
+    let has_resumed = async || run(tool("etcdctl").args(resume)).status.success();
+    cluster.wait_until("the command succeeds", has_resumed).await;
+    assert!((44..60).contains(&count_keys(&cluster, 1, "acknowledged-").await));
+    assert!(cluster.actions(1, "accept_loss") > 0.0);
+}
+
+#[tokio::test]
+async fn loss_that_no_running_member_could_prevent_is_reported() {
+    let dir = TempDir::for_cluster("reported-loss");
+    let mut cluster = lose_entries_and_volume(&dir).await;
+    cluster.start(2);
+    cluster.put_with_retry(2, "after-the-loss").await;
+
+    cluster.start(1);
+
+    let is_reported = async || cluster.actions(1, "accept_loss") == 1.0;
+    cluster.wait_until("the loss is reported", is_reported).await;
+    cluster.stop(1);
+    cluster.start(1);
+    assert!(!cluster.server(1).log().contains("no longer waiting"));
+}
+
+#[tokio::test]
+async fn restored_database_beside_the_old_wal_is_refused() {
+    let dir = TempDir::for_cluster("half-restore");
+    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary()], dir.path(), &[]);
+    let launch = cluster.launch(0).clone();
+
+    // In the second round, the old WAL began with a restore too.
+    for round in ["first", "second"] {
+        cluster.put_with_retry(0, round).await;
+        let [snapshot, restored] = ["db", "dir"].map(|kind| dir.join(&format!("{round}.{kind}")));
+        stdout_of(
+            tool("etcdctl")
+                .args(["--endpoints", &cluster.url(0), "snapshot", "save"])
+                .arg(&snapshot),
+        );
+        cluster.stop(0);
+        stdout_of(
+            tool("etcdutl")
+                .args(["snapshot", "restore", "--name=m1", "--initial-advertise-peer-urls"])
+                .args([launch.peer_url(), format!("--initial-cluster=m1={}", launch.peer_url())])
+                .arg("--data-dir")
+                .args([&restored, &snapshot]),
+        );
+        let put_in_place = |cluster: &TestCluster, name: &str| {
+            std::fs::remove_dir_all(cluster.member_file(0, name)).unwrap();
+            std::fs::rename(restored.join("member").join(name), cluster.member_file(0, name))
+                .unwrap();
+        };
+
+        put_in_place(&cluster, "snap");
+        assert_fails_with(&mut cluster, 0, "has a different history than the database");
+
+        put_in_place(&cluster, "wal");
+        cluster.start(0);
+        assert_eq!(count_keys(&cluster, 0, round).await, 1);
+    }
+}
+
+#[tokio::test]
+async fn autopilot_does_not_join_another_cluster_at_a_wrong_address() {
+    let dir = TempDir::for_cluster("wrong-address");
+    let binary = oxetcd_e2e::paths::go_etcd("3.7").unwrap_or_else(oxetcd_binary);
+    let other = TestCluster::bootstrap(&[binary], dir.path(), &[]);
+    let wrong_url = other.server(0).launch().peer_url();
+
+    // The token is the same, so only the cluster ID keeps the two apart.
+    let launch = Launch::new(&oxetcd_binary(), &dir.join("new"));
+    let members = format!("--initial-cluster=new={},m1={wrong_url}", launch.peer_url());
+    let new = launch.with_flags(&["--autopilot", "--name=new", &members]).spawn();
+
+    expect_log(&new, &format!("--join={wrong_url}"));
+    let list = stdout_of(tool("etcdctl").args(["--endpoints", &other.url(0), "member", "list"]));
+    assert_eq!(list.lines().count(), 1, "{list}");
+    assert!(!dir.join("new/member/wal").exists());
+}
+
 #[tokio::test]
 async fn damaged_wal_is_repaired_at_startup_and_while_running() {
     let dir = TempDir::for_cluster("wal-repair");

@@ -200,6 +200,21 @@ fn identical_flags_bootstrap_repair_and_grow_a_cluster_with_tls_and_auth() {
     assert!(after.len() == 4 && after["m1"] != before["m1"] && after["m2"] == before["m2"]);
 }
 
+/// The Helm chart scales up in this way. The running members get the longer list only later.
+#[test]
+fn members_with_a_longer_list_grow_a_cluster() {
+    let dir = TempDir::for_cluster("longer-list");
+    let mut pods = ["m1", "m2", "m3"].map(|name| named(&dir, name).with_flags(&["--autopilot"]));
+    let first = pods[0].start();
+    etcdctl(&first, "put k v");
+
+    let initial = format!("--initial-cluster={}", cluster::initial_cluster(&pods));
+    let others = start_all(&[1, 2].map(|n| pods[n].clone().with_flags(&[&initial])));
+
+    assert_eq!(etcdctl(&others[1], "get k"), "k\nv\n");
+    assert_eq!(voters(&first, "").len(), 3);
+}
+
 #[test]
 fn empty_majority_does_not_bootstrap_a_second_cluster() {
     let dir = TempDir::for_cluster("empty-majority");

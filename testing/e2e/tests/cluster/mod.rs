@@ -9,6 +9,7 @@ mod failover;
 mod learners;
 mod leases;
 mod membership;
+mod moves;
 mod priority;
 mod proxies;
 pub mod repair;

@@ -121,6 +121,81 @@ async fn member_with_bad_data_stops_while_the_majority_writes() {
     assert_serves_value(&cluster, 0).await;
 }
 
+/// Changes the value of the stopped member `n` without a trace, and runs it until it is outvoted.
+fn outvote(cluster: &mut TestCluster, n: usize) {
+    flip(cluster, n);
+    std::fs::remove_file(cluster.member_file(n, "db.checksums")).unwrap();
+    assert_fails_with(cluster, n, "differs from the majority's");
+}
+
+async fn write_many(cluster: &TestCluster, n: usize) -> i64 {
+    for serial in 0..300 {
+        cluster.put_with_retry(n, &format!("later-{serial}")).await;
+    }
+    cluster.put_with_retry(n, "last").await
+}
+
+#[tokio::test]
+async fn outvoted_member_that_is_rebuilt_much_later_stays_up() {
+    let dir = TempDir::for_cluster("rebuilt");
+    let mut cluster = start(&dir, &["--snapshot-count=20", "--snapshot-catchup-entries=1"]).await;
+    cluster.stop(0);
+    outvote(&mut cluster, 0);
+    let revision = write_many(&cluster, 1).await;
+
+    std::fs::remove_dir_all(cluster.member_file(0, "snap")).unwrap();
+    cluster.start(0);
+
+    cluster.wait_for_revision(0, revision).await;
+    assert_serves_value(&cluster, 0).await;
+    for n in 0..3 {
+        assert_eq!(cluster.metric(n, "oxetcd_state_disputed"), 0.0);
+    }
+}
+
+#[tokio::test]
+async fn quarantine_ends_with_an_older_good_database_but_not_with_a_wrong_one() {
+    let dir = TempDir::for_cluster("older-copy");
+    let mut cluster = start(&dir, &[]).await;
+    let db = cluster.member_file(0, "snap/db");
+    cluster.stop(0);
+    let good = std::fs::read(&db).unwrap();
+
+    cluster.start(0);
+    write_many(&cluster, 0).await;
+    cluster.stop(0);
+    outvote(&mut cluster, 0);
+
+    std::fs::write(&db, &good).unwrap();
+    flip(&cluster, 0);
+    assert_fails_with(&mut cluster, 0, "this member is quarantined");
+
+    std::fs::write(&db, &good).unwrap();
+    cluster.start(0);
+    assert_serves_value(&cluster, 0).await;
+}
+
+#[tokio::test]
+async fn lagging_member_with_a_wrong_value_keeps_a_copy_and_takes_the_majoritys() {
+    let dir = TempDir::for_cluster("lagging-wrong");
+    let mut cluster = start(&dir, &["--snapshot-count=20", "--snapshot-catchup-entries=1"]).await;
+    cluster.stop(0);
+    flip(&cluster, 0);
+    std::fs::remove_file(cluster.member_file(0, "db.checksums")).unwrap();
+    write_many(&cluster, 1).await;
+
+    // A restart makes the others forget the digests that they share with the lagging member.
+    for n in 1..3 {
+        cluster.stop(n);
+    }
+    cluster.start_members(&[1, 2]);
+    cluster.start(0);
+
+    assert_serves_value(&cluster, 0).await;
+    let kept = std::fs::read_dir(cluster.member_file(0, "damaged")).unwrap().next().unwrap();
+    assert!(text(&std::fs::read(kept.unwrap().path()).unwrap()).contains("balance=900"));
+}
+
 #[tokio::test]
 async fn go_compaction_after_a_restore_is_not_divergence() {
     let Some(go) = oxetcd_e2e::paths::go_etcd("3.7") else { return };
