@@ -12,8 +12,8 @@
 //!   instead, with which it can vote but not lead.
 //! * The ID of a member that has started is never reused, because its votes and acknowledged
 //!   entries were lost with its WAL.
-//! * Without `--join`, a machine adds itself only to a cluster that is provably its own, because
-//!   one wrong address must not merge two clusters.
+//! * Without `--join`, a machine joins only a cluster that is provably its own, because one wrong
+//!   address must not merge two clusters.
 //! * A machine removes no member, because it cannot know whether it is only a copy of that member's
 //!   machine. It reports that it is empty, and the leader decides.
 
@@ -101,8 +101,7 @@ pub enum Affiliation {
     /// The cluster that `--initial-cluster` and its token describe, or one that was restored or
     /// recovered from that, or one whose members have the same flags.
     Configured(InitialCluster),
-    /// `--initial-cluster-state=existing`: the same, or as in Go etcd, a cluster that has the peer
-    /// URLs of all other listed members.
+    /// `--initial-cluster-state=existing`: the same, or a cluster that has all other listed members.
     Existing(InitialCluster),
 }
 
@@ -218,8 +217,8 @@ impl std::fmt::Display for Obstacle {
             Obstacle::ForeignCluster(id, url) => write!(
                 f,
                 "{url} belongs to cluster {id:x}, which is not the one that --initial-cluster and \
-                 --initial-cluster-token describe; correct the flags. To join that cluster, replace \
-                 them with --join={url}"
+                 --initial-cluster-token describe; correct the flags, or remove this machine's \
+                 peer URL from that cluster. To join it, replace the flags with --join={url}"
             ),
             Obstacle::TooManyLearners => f.write_str(
                 "the cluster already has --max-learners learners, including replicas; wait for a \
@@ -351,29 +350,44 @@ impl Joiner {
         Ok(())
     }
 
-    /// Remembers the clusters that list this machine under its name and peer URL, because their
-    /// leader may remove that member before the next step.
+    /// Remembers the clusters that prove to be this machine's, because the proof may not last. One
+    /// is a member with its name and peer URL, which the leader may remove before the next step.
     pub fn observe(&mut self, peers: &PeerStates) {
         for view in views(peers) {
-            if self.find_in(view).is_some_and(|own| Some(&own.name) == self.name.as_ref()) {
+            let has_name = |own: &pb::Member| Some(&own.name) == self.name.as_ref();
+            if self.find_in(view).is_some_and(has_name) || self.belongs_to(view, peers) {
                 self.former_clusters.insert(view.cluster_id);
             }
         }
     }
 
-    /// Returns whether the cluster `view` is provably this machine's.
+    /// Returns why the machine must stay out of the cluster `view`, unless that is provably its own.
+    fn check_affiliation(&self, view: &ClusterView, peers: &PeerStates) -> Option<Obstacle> {
+        let is_member = |(_, state): &(&String, &PeerState)| matches!(state, PeerState::Running(other) if other.cluster_id == view.cluster_id);
+        let (url, _) = peers.iter().find(is_member)?;
+
+        let is_foreign = !self.belongs_to(view, peers);
+        is_foreign.then(|| Obstacle::ForeignCluster(view.cluster_id, url.clone()))
+    }
+
     fn belongs_to(&self, view: &ClusterView, peers: &PeerStates) -> bool {
         let (Affiliation::Configured(flags) | Affiliation::Existing(flags)) = &self.affiliation
         else {
             return true;
         };
 
-        let is_present = |listed: &&InitialMember| {
-            let mut urls = view.members.iter().flat_map(|member| &member.peer_ur_ls);
-            urls.any(|url| listed.peer_urls.contains(url))
+        let at_url = |listed: &InitialMember| {
+            let has_url = |url: &String| listed.peer_urls.contains(url);
+            view.members.iter().find(|member| member.peer_ur_ls.iter().any(has_url))
         };
+        let is_present =
+            |listed: &&InitialMember| at_url(listed).is_some_and(|m| m.name == listed.name);
+
+        // Go etcd compares no names, but joins only a cluster that expects the machine.
+        let is_expected = self.find_in(view).is_some();
         let mut others = flags.members.iter().filter(|listed| listed.id != flags.id);
-        if matches!(self.affiliation, Affiliation::Existing(_)) && others.all(|m| is_present(&m)) {
+        let has_others = others.all(|m| is_present(&m) || (is_expected && at_url(m).is_some()));
+        if has_others && matches!(self.affiliation, Affiliation::Existing(_)) {
             return true;
         }
 
@@ -441,6 +455,9 @@ impl Joiner {
         let Some(view) = best_view else { return self.step_without_quorum(peers) };
         if views(peers).any(|other| other.competes_with(view)) {
             return Step::Wait(Obstacle::SeveralClusters);
+        }
+        if let Some(obstacle) = self.check_affiliation(view, peers) {
+            return Step::Wait(obstacle);
         }
 
         let Some(own) = self.find_in(view) else { return self.add_learner(view, peers) };
@@ -511,6 +528,10 @@ impl Joiner {
         // A member that still waits for its first log entries lists no members. After a restore
         // from a backup, all but one start that way, and they need each other's votes.
         let first_view = views(peers).find(|view| !view.members.is_empty());
+        if let Some(obstacle) = first_view.and_then(|view| self.check_affiliation(view, peers)) {
+            return Step::Wait(obstacle);
+        }
+
         let own_identity = first_view.and_then(|view| self.unstarted_identity(view));
         let agrees = |view: &ClusterView| {
             let Some(own) = own_identity else { return false };
@@ -640,15 +661,6 @@ impl Joiner {
     }
 
     fn add_learner<'a>(&self, view: &'a ClusterView, peers: &PeerStates) -> Step<'a> {
-        if !self.belongs_to(view, peers) {
-            let url = view
-                .members
-                .iter()
-                .flat_map(|member| &member.peer_ur_ls)
-                .find(|url| matches!(peers.get(*url), Some(PeerState::Running(_))));
-            let url = url.cloned().unwrap_or_default();
-            return Step::Wait(Obstacle::ForeignCluster(view.cluster_id, url));
-        }
         if let Some(other) = view.members.iter().find(|m| Some(&m.name) == self.name.as_ref()) {
             return Step::Wait(Obstacle::NameTaken(MemberId(other.id)));
         }
@@ -960,6 +972,33 @@ mod tests {
         check(&new(Configured(flags(&[1, 2, 3]))), three(), "AddLearnerNode");
         check(&new(Configured(flags(&[1, 2, 3, 4, 5]))), three(), "AddLearnerNode");
         check(&new(Configured(flags(&[2, 4, 5]))), three(), "ForeignCluster");
+    }
+
+    #[test]
+    fn cluster_that_merely_lists_the_machine_is_foreign() {
+        let listed = Joiner { name: None, affiliation: Configured(flags(&[1, 4])), ..joiner() };
+        for has_quorum in [true, false] {
+            check(&listed, [Empty, running(has_quorum, false), Empty], "ForeignCluster");
+        }
+
+        // Go etcd joins it with these flags.
+        let mut added = InitialCluster { id: MemberId(1), ..flags(&[1, 2, 3]) };
+        added.members[1].name = "other".into();
+        let added = Joiner { affiliation: Existing(added), initial: None, ..listed };
+        check(&added, [Empty, running(true, false), Empty], "Start 1");
+    }
+
+    #[test]
+    fn wrong_address_under_another_name_proves_nothing() {
+        let mut mistaken = flags(&[2, 4]);
+        mistaken.members[0].name = "other".into();
+        let set_flags = |s: &mut MemberStatus| s.configured_cluster = Some(flags(&[2]).cluster_id);
+
+        for affiliation in [Existing(mistaken.clone()), Configured(mistaken)] {
+            let new = Joiner { name: None, peer_urls: vec!["4".into()], affiliation, ..joiner() };
+            let single = with_status(running(true, true), Some(set_flags));
+            check(&new, [down(), single, Empty], "ForeignCluster");
+        }
     }
 
     /// Returns the `--initial-cluster` of machine 4 that lists these members.
