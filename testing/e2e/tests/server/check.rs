@@ -50,7 +50,11 @@ async fn check_passes_beside_a_busy_go_member_and_only_reads() {
             put_batch(&wire, 0, 1).await;
         }
     });
-    assert_finds(&check(&launch, &[]), 0, &["would start at revision"]);
+    assert_finds(
+        &check(&launch, &[]),
+        0,
+        &["the start would replay the WAL", "would start at revision"],
+    );
     writer.abort();
 
     let Some(trace) = Trace::new(dir.join("trace")) else { return };

@@ -5,7 +5,7 @@ use super::{MEMBERS, identity};
 use api::{Lineage, LogIndex, LogPosition, Term};
 use member::repair::{Restart, RestartCause};
 use member::status::MemberStatus;
-use member::{DataFiles, Handling, Provenance, Voters};
+use member::{DataFiles, Dispute, Handling, Provenance, Voters};
 use stateright::{Model, Property};
 
 /// Maximum number of times that a database is replaced in any way.
@@ -37,11 +37,8 @@ pub struct Cluster {
     replacements: u8,
     /// Whether a member has let a wrong value replace its right one.
     has_lost_right_value: bool,
-    /// The members that were rolled back while a peer disputed their data.
+    /// The members that were rolled back while their data was disputed.
     rolled_back: [bool; 3],
-    /// Whether a log has grown before the peer saw such a rollback. Nothing then shows that the
-    /// data has changed, so only equal digests or independent witnesses end the dispute.
-    has_hidden_rollback: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -112,17 +109,25 @@ impl Node {
         (self.provenance, _) = files.reconcile(self.provenance.clone());
 
         let digests = self.status().digests;
-        self.restart.take_if(|restart| {
-            let digest = restart.digest_index().and_then(|index| digests.get(&index));
-            !restart.describes(applied, self.index, digest.copied())
-        });
+        let digest_at = |index| Ok(digests.get(&index).copied());
+        self.restart.take_if(|restart| matches!(restart.describes(&files, digest_at), Ok(false)));
     }
 }
 
 impl Cluster {
-    fn is_disputed(&self, member: usize) -> bool {
+    fn disputes_with(&self, member: usize) -> impl Iterator<Item = &Dispute> {
         let id = identity(member).member_id;
-        self.nodes.iter().any(|node| node.provenance.evidence.disputed.contains_key(&id))
+        let theirs = self.nodes.iter().filter_map(move |n| n.provenance.evidence.disputed.get(&id));
+        theirs.chain(self.nodes[member].provenance.evidence.disputed.values())
+    }
+
+    /// Returns whether a member that was rolled back has a log that reaches its dispute. Nothing
+    /// shows that its data has changed, so only equal digests or independent witnesses end that.
+    fn has_hidden_rollback(&self) -> bool {
+        let is_hidden = |member: usize| {
+            self.disputes_with(member).any(|dispute| dispute.index <= self.nodes[member].index)
+        };
+        MEMBERS.into_iter().any(|member| self.rolled_back[member] && is_hidden(member))
     }
 
     fn statuses(&self, absent: Option<usize>) -> Vec<MemberStatus> {
@@ -238,7 +243,6 @@ impl Model for Disputes {
             replacements: 0,
             has_lost_right_value: false,
             rolled_back: [false; 3],
-            has_hidden_rollback: false,
         }]
     }
 
@@ -276,11 +280,7 @@ impl Model for Disputes {
                 next.is_corrupted = true;
                 next.nodes[member].is_wrong = true;
             }
-            Action::Advance(member) => {
-                let is_unseen = |n: usize| cluster.rolled_back[n] && cluster.is_disputed(n);
-                next.has_hidden_rollback |= MEMBERS.into_iter().any(is_unseen);
-                next.nodes[member].index = LATEST;
-            }
+            Action::Advance(member) => next.nodes[member].index = LATEST,
             Action::Compare { member, absent } => next.compare(member, absent),
             Action::Snapshot { from, to } => next.snapshot(from, to)?,
             Action::Repair { from, to } => next.repair(from, to)?,
@@ -295,7 +295,7 @@ impl Model for Disputes {
                 next.replace(member, false, index).start(Handling::Rewritten, LogIndex(0));
             }
             Action::RollBack { member, with_side_files } => {
-                next.rolled_back[member] = cluster.is_disputed(member);
+                next.rolled_back[member] = cluster.disputes_with(member).next().is_some();
                 let node = next.replace(member, false, BACKED_UP);
                 match with_side_files {
                     true => *node = Node::new(member, BACKED_UP),
@@ -335,7 +335,7 @@ impl Model for Disputes {
                     node.provenance.evidence.disputed.is_empty()
                         && node.index == after.nodes[0].index
                 };
-                cluster.has_hidden_rollback
+                cluster.has_hidden_rollback()
                     || cluster.nodes.iter().any(|node| node.is_wrong)
                     || after.nodes.iter().all(is_settled)
             }),

@@ -207,15 +207,6 @@ impl History {
         start.map_or(0, |start| start.hash)
     }
 
-    /// If `position` is the empty first entry of a term, returns the hash of the last earlier term
-    /// with a request, or 0 if that is unknown. It identifies the changes up to `position`.
-    pub fn hash_before(&self, position: LogPosition) -> Option<u32> {
-        let term = self.term_starts.iter().rposition(|start| start.first == position)?;
-
-        let earlier = self.term_starts[..term].iter().rfind(|start| start.hash != 0);
-        Some(earlier.map_or(0, |start| start.hash))
-    }
-
     /// Returns whether another history has used `term` with a different `hash`. A hash of 0 is
     /// unknown.
     pub(crate) fn contradicts_term_hash(&self, term: Term, hash: u32) -> bool {

@@ -75,6 +75,11 @@ impl<'a> DataFiles<'a> {
         }
     }
 
+    /// Returns the last index that the log or the backend has.
+    pub fn end(&self) -> LogIndex {
+        self.last.index.max(self.applied)
+    }
+
     /// [Reconciles](Self::reconcile) the `stored` provenance, or derives one if there is none.
     ///
     /// # Errors
@@ -117,7 +122,7 @@ impl<'a> DataFiles<'a> {
             relation = Relation::Same;
         }
 
-        let end = self.last.index.max(self.applied);
+        let end = self.end();
         let predates_lineage = end < provenance.history.forced_at;
         let is_other_history =
             by_lineage.is_different() || relation.is_different() || predates_lineage;

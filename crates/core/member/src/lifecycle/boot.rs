@@ -480,6 +480,10 @@ fn apply_force_flag(
         provenance.history.forced_at = replay.hard_state.commit;
         provenance.is_forced = true;
 
+        // After a crash, the WAL must not name a lineage that is newer than the stored one. The WAL
+        // writer saves the provenance again, and handles errors.
+        let _ = provenance.save(&boot.disk, &boot.layout());
+
         if boot.store.capture_writes {
             store.set_former_terms(former_terms);
         }

@@ -1,16 +1,19 @@
 //! Creates the files of a member that has no WAL.
 
 use super::boot::{BootConfig, Opened, identity};
+use crate::membership::changes::conf_change;
 use crate::repair::Restart;
 use crate::{Fatal, Layout, Provenance};
 use api::pb::etcdserverpb::Metadata;
-use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
+use api::raft::{ConfChangeKind, Entry, EntryKind, HardState};
 use api::{ClusterId, Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use bytes::Bytes;
+use disk::SharedDisk;
 use gocompat::urls_map::UrlsMap;
 use prost::Message as _;
 use std::collections::BTreeSet;
-use wal::{Replay, Wal, WalSnapshot};
+use std::path::Path;
+use wal::{Replay, Wal, WalError, WalOptions, WalSnapshot};
 
 /// A member of a new cluster, as listed in `--initial-cluster`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +21,12 @@ pub struct InitialMember {
     pub id: MemberId,
     pub name: String,
     pub peer_urls: Vec<String>,
+}
+
+impl InitialMember {
+    pub(crate) fn json(&self) -> String {
+        store::member_json(self.id, &self.peer_urls, &self.name)
+    }
 }
 
 /// The IDs and initial membership with which a new WAL is created.
@@ -112,9 +121,7 @@ pub(super) fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, F
     provenance.save(&boot.disk, layout).map_err(|e| Fatal::writing(&layout.provenance(), &e))?;
     Restart::remove(&boot.disk, layout)?;
 
-    let metadata = Metadata { node_id: Some(initial.id.0), cluster_id: Some(initial.cluster_id.0) };
-    let metadata = Bytes::from(metadata.encode_to_vec());
-    let mut wal = Wal::create(boot.disk.clone(), &layout.wal, metadata.clone(), boot.wal)?;
+    let (mut wal, metadata) = create_wal(&boot.disk, &layout.wal, identity, boot.wal)?;
     let mut replay = Replay { metadata, hard_state: HardState::default(), entries: Vec::new() };
     bootstrap(&mut wal, &mut replay, initial)?;
 
@@ -129,12 +136,9 @@ fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Re
         return Ok(());
     }
 
-    let mut initial_members: Vec<&InitialMember> = initial.members.iter().collect();
-    initial_members.sort_by_key(|initial_member| initial_member.id);
-    replay.entries = (1..)
-        .zip(initial_members)
-        .map(|(index, initial_member)| bootstrap_entry(LogIndex(index), initial_member))
-        .collect();
+    let mut members = initial.members.clone();
+    members.sort_by_key(|member| member.id);
+    replay.entries = initial_entries(&members);
 
     let commit = LogIndex(replay.entries.len() as u64);
     replay.hard_state = HardState { term: Term(1), vote: MemberId::NONE, commit };
@@ -175,14 +179,24 @@ pub(super) fn retry_bootstrap(
     bootstrap(wal, replay, initial)
 }
 
-fn bootstrap_entry(index: LogIndex, initial_member: &InitialMember) -> Entry {
-    let context =
-        store::member_json(initial_member.id, &initial_member.peer_urls, &initial_member.name);
-    let change = ConfChange {
-        id: 0,
-        kind: ConfChangeKind::AddNode,
-        node_id: initial_member.id,
-        context: context.into(),
+/// Creates the empty WAL of the member `identity` in `dir`. Returns it with its metadata record.
+pub(crate) fn create_wal(
+    disk: &SharedDisk,
+    dir: &Path,
+    identity: Identity,
+    options: WalOptions,
+) -> Result<(Wal, Bytes), WalError> {
+    let Identity { member_id, cluster_id } = identity;
+    let metadata = Metadata { node_id: Some(member_id.0), cluster_id: Some(cluster_id.0) };
+    let metadata = Bytes::from(metadata.encode_to_vec());
+    Ok((Wal::create(disk.clone(), dir, metadata.clone(), options)?, metadata))
+}
+
+/// Returns the first entries of a log, which add `members`.
+pub(crate) fn initial_entries(members: &[InitialMember]) -> Vec<Entry> {
+    let add = |(index, member): (LogIndex, &InitialMember)| {
+        let data = conf_change(ConfChangeKind::AddNode, member.id, member.json()).encode().into();
+        Entry { term: Term(1), index, kind: EntryKind::ConfChange, data }
     };
-    Entry { term: Term(1), index, kind: EntryKind::ConfChange, data: change.encode().into() }
+    LogIndex(1).onward().zip(members).map(add).collect()
 }

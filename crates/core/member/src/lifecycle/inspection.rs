@@ -1,5 +1,5 @@
 //! Locks and reads the files of a member that has a WAL, and reduces them to [`Facts`]. It changes
-//! no file, so a refused start leaves them intact for a recovery.
+//! none of them, so a refused start leaves them intact for a recovery.
 
 use super::boot::{BootConfig, identity};
 use super::decision::{Backend, Doubt, Facts, Log};
@@ -50,7 +50,7 @@ pub(super) struct Inspection {
 pub(super) fn inspect(boot: &BootConfig, quarantine: Option<Restart>) -> Result<Inspection, Fatal> {
     let layout = &boot.layout();
     let mut files = EtcdFiles::open(boot, layout, quarantine.is_some())?;
-    let EtcdFiles { identity, snapshot, replay, store, .. } = &files;
+    let EtcdFiles { identity, ref snapshot, ref replay, ref store, .. } = files;
 
     if v2::is_possible(store.as_ref().and_then(Store::cluster_version)) {
         let found = v2::find(&boot.disk, layout, (snapshot.term, snapshot.index), &replay.entries);
@@ -64,15 +64,22 @@ pub(super) fn inspect(boot: &BootConfig, quarantine: Option<Restart>) -> Result<
     let data = DataFiles {
         wal_lineage: files.wal.lineage()?,
         handling: files.handling()?,
-        ..DataFiles::new(*identity, snapshot, replay, files.applied().index.max(snapshot.index))
+        ..DataFiles::new(identity, snapshot, replay, files.applied().index.max(snapshot.index))
     };
     let stored = Provenance::load(&boot.disk, layout)?;
     let (provenance, fit) = data.reconcile_stored(stored.clone(), &boot.disk, layout)?;
     let backend = files.classify_backend(boot, &data, stored.as_ref())?;
 
-    let quarantine = match quarantine {
-        Some(marker) if fit == Fit::Plausible => files.is_in(boot, &marker)?.then_some(marker),
-        _ => None,
+    let applied = files.applied().index;
+    let digest_at = |index| match (snapshot.index..=index).contains(&applied) {
+        true => replay_digest(boot, &mut files.store, &replay.entries, index),
+        false => Ok(None),
+    };
+    let quarantine = match quarantine.filter(|_| fit == Fit::Plausible) {
+        Some(marker) => {
+            marker.describes(&DataFiles { applied, ..data }, digest_at)?.then_some(marker)
+        }
+        None => None,
     };
     let doubt = match quarantine.as_ref().map(|marker| &marker.cause) {
         Some(RestartCause::Damaged) if failpoint::mutant!("readErrorIsPermanent") => {
@@ -167,12 +174,12 @@ impl EtcdFiles {
         let has_later_term =
             term_in_log(&self.replay, applied.index).is_some_and(|term| term < applied.term);
 
-        // A forced start names its new lineage in the WAL first.
+        // Until `--force-new-cluster` has changed the backend, that continues either lineage.
         let has_other_wal = data.handling == Handling::Untouched
-            && boot.force_new_cluster.is_none()
-            && stored.is_some_and(|stored| {
-                stored.identity == self.identity
-                    && stored.history.lineage.conflicts_with(data.wal_lineage)
+            && stored.is_some_and(|Provenance { identity, history, .. }| {
+                *identity == self.identity
+                    && applied.index > history.forced_at
+                    && history.lineage.conflicts_with(data.wal_lineage)
             });
 
         Ok(if is_install_pending(&boot.disk, &boot.layout(), &self.snapshot, applied.index)? {
@@ -237,29 +244,26 @@ impl EtcdFiles {
         let log = if loss.has_later_records { Log::LostMiddle } else { Log::LostEnd };
         Ok((log, describe(&loss.path, loss.offset, "the record had been synced")))
     }
+}
 
-    /// Returns whether these are the files that `quarantine` describes.
-    fn is_in(&mut self, boot: &BootConfig, quarantine: &Restart) -> Result<bool, Fatal> {
-        let applied = self.applied().index;
-        let index = quarantine.digest_index().filter(|index| applied <= *index);
-
-        // Replay in memory only, and open the backend again for the start.
-        let mut digest = None;
-        if let Some(index) = index
-            && let Some(mut store) = self.store.take_if(|_| applied >= self.snapshot.index)
-        {
-            for entry in
-                self.replay.entries.iter().filter(|e| (applied + 1..=index).contains(&e.index))
-            {
-                repair::apply_entry(&mut store, entry)?;
-            }
-            digest = store.publish().0.digests().remove(&index);
-
-            drop(store);
-            self.store = Some(boot.open_or_create_store()?);
-        }
-        Ok(quarantine.describes(applied, self.last().index, digest))
+/// Returns the state digest that replaying `entries` on `store` yields at `index`, if they reach it.
+fn replay_digest(
+    boot: &BootConfig,
+    store: &mut Option<Store>,
+    entries: &[Entry],
+    index: LogIndex,
+) -> Result<Option<u64>, Fatal> {
+    let Some(mut scratch) = store.take() else { return Ok(None) };
+    let first = scratch.consistent_index() + 1;
+    for entry in entries.iter().filter(|entry| (first..=index).contains(&entry.index)) {
+        repair::apply_entry(&mut scratch, entry)?;
     }
+    let digest = scratch.publish().0.digests().remove(&index);
+
+    // The replay was in memory only, so the start needs the backend as it is on disk.
+    drop(scratch);
+    *store = Some(boot.open_or_create_store()?);
+    Ok(digest)
 }
 
 /// Returns the raft snapshot from which the WAL is replayed.

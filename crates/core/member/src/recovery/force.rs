@@ -15,6 +15,7 @@
 //! an entry that removes this member.
 
 use crate::Fatal;
+use crate::membership::changes::conf_change;
 use crate::membership::member_set::MemberSet;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState};
 use api::{ClusterId, LogIndex, MemberId};
@@ -145,22 +146,18 @@ fn hard_state_in_last_term(replay: &Replay) -> HardState {
     if is_term_stale { HardState { term: last_term, vote: MemberId::NONE, ..state } } else { state }
 }
 
-fn change(kind: ConfChangeKind, node_id: MemberId, context: String) -> ConfChange {
-    ConfChange { id: 0, kind, node_id, context: context.into() }
-}
-
 fn voter_change(member_set: &MemberSet, local: &LocalState<'_>) -> Option<ConfChange> {
     let context = match member_set.members.get(&local.member_id) {
         Some(false) => return None,
         Some(true) => store::promotion_json(local.member_id),
         None => store::member_json(local.member_id, local.peer_urls, ""),
     };
-    Some(change(ConfChangeKind::AddNode, local.member_id, context))
+    Some(conf_change(ConfChangeKind::AddNode, local.member_id, context))
 }
 
 fn removals(member_set: &MemberSet, member_id: MemberId) -> impl Iterator<Item = ConfChange> {
     let others = member_set.members.keys().copied().filter(move |id| *id != member_id);
-    others.map(|id| change(ConfChangeKind::RemoveNode, id, String::new()))
+    others.map(|id| conf_change(ConfChangeKind::RemoveNode, id, String::new()))
 }
 
 #[cfg(test)]
@@ -171,7 +168,7 @@ mod tests {
 
     fn entry(index: u64, change: Option<(ConfChangeKind, u64)>) -> Entry {
         let kind = if change.is_some() { EntryKind::ConfChange } else { EntryKind::Normal };
-        let encode = |(kind, id)| super::change(kind, id, String::new()).encode();
+        let encode = |(kind, id)| conf_change(kind, id, String::new()).encode();
         Entry {
             term: Term(2),
             index: LogIndex(index),
@@ -263,7 +260,7 @@ mod tests {
         // A promotion that is committed but not yet applied is not repeated.
         let mut log = replay(1, &[Some((ConfChangeKind::AddNode, 1))]);
         log.entries[0].data =
-            super::change(ConfChangeKind::AddNode, MemberId(1), store::promotion_json(MemberId(1)))
+            conf_change(ConfChangeKind::AddNode, MemberId(1), store::promotion_json(MemberId(1)))
                 .encode()
                 .into();
         assert_eq!(planned(&log, &conf(&[2], &[1]), 0), (2, vec!["2 RemoveNode 2".into()]));

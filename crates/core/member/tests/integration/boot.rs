@@ -509,6 +509,35 @@ fn put_back(disk: &SimDisk, copy: &SimDisk, dir: &Path) {
 }
 
 #[test]
+fn copy_from_just_before_a_forced_start_can_be_put_back() {
+    let disk = disk();
+    let layout = config_with_side_files(&disk, false).layout();
+    run_and_stop(config_with_side_files(&disk, false));
+    let copy = disk.fork();
+    run_and_stop(config_with_side_files(&disk, true));
+
+    put_back(&disk, &copy, &layout.wal);
+    put_back(&disk, &copy, &layout.snap);
+
+    run_and_stop(config_with_side_files(&disk, false));
+}
+
+#[test]
+fn forced_start_may_crash_at_any_point_and_need_not_be_repeated() {
+    let stopped = disk();
+    run_and_stop(config_with_side_files(&stopped, false));
+
+    for (operations, crash) in (0..60).flat_map(|n| [(n, Crash::Keep), (n, Crash::Lose)]) {
+        let disk = stopped.fork();
+        disk.crash_after(operations);
+        let _: Result<Driver, _> = Driver::boot(config_with_side_files(&disk, true));
+        disk.reboot(crash);
+
+        run_and_stop(config_with_side_files(&disk, false));
+    }
+}
+
+#[test]
 fn wal_of_another_lineage_is_accepted_only_with_its_database() {
     let disk = disk();
     let layout = config_with_side_files(&disk, false).layout();

@@ -7,16 +7,15 @@
 use super::restart::{Restart, RestartCause};
 use super::swap::{self, Scope};
 use crate::lifecycle::boot::identity;
+use crate::lifecycle::bootstrap::create_wal;
 use crate::status::MemberStatus;
 use crate::storage::raft_snapshots::raft_snapshot;
 use crate::{BootConfig, Fatal, Layout, Provenance};
-use api::pb::etcdserverpb::Metadata;
 use api::raft::{Entry, HardState, Snapshot};
 use api::{Identity, LogIndex, LogPosition, Term};
-use prost::Message as _;
 use store::Store;
 use wal::snap::Snapshotter;
-use wal::{Salvage, Wal, WalSnapshot};
+use wal::{Salvage, WalSnapshot};
 
 /// A backend, and the part of the member's old WAL that continues it.
 pub(crate) struct Rebuild {
@@ -166,10 +165,7 @@ impl Rebuild {
     }
 
     fn write_wal(&self, boot: &BootConfig, staging: &Layout) -> Result<(), Fatal> {
-        let Identity { member_id, cluster_id } = self.identity();
-        let metadata = Metadata { node_id: Some(member_id.0), cluster_id: Some(cluster_id.0) };
-        let metadata = metadata.encode_to_vec().into();
-        let mut wal = Wal::create(boot.disk.clone(), &staging.wal, metadata, boot.wal)?;
+        let (mut wal, _) = create_wal(&boot.disk, &staging.wal, self.identity(), boot.wal)?;
 
         let LogPosition { term, index } = position(&self.base);
         if index > LogIndex(0) {
@@ -183,7 +179,7 @@ impl Rebuild {
         // lost record may have held its vote in that term.
         let mut state = self.salvage.hard_state;
         if self.loses_entries() || !self.salvage.is_hard_state_current {
-            state = HardState { term: state.term + 1, vote: member_id, ..state };
+            state = HardState { term: state.term + 1, vote: self.identity().member_id, ..state };
         }
         if failpoint::mutant!("resyncForgetsVote") {
             state.vote = api::MemberId::NONE;

@@ -4,7 +4,7 @@
 //! [`Repair`](super::Repair) replaces the files that the cause calls for.
 
 use crate::format::{self, Stored};
-use crate::{Divergence, Fatal, Layout, Provenance};
+use crate::{DataFiles, Divergence, Fatal, Handling, Layout, Provenance};
 use api::{LogIndex, LogPosition};
 use disk::SharedDisk;
 use serde::{Deserialize, Serialize};
@@ -49,31 +49,41 @@ pub enum RestartCause {
 }
 
 impl Restart {
-    /// Returns the index whose state digest [`Restart::describes`] needs, if any.
-    pub fn digest_index(&self) -> Option<LogIndex> {
-        let RestartCause::Diverged(majority) = &self.cause else { return None };
-        Some(if self.digest.is_some() { self.applied } else { majority.index })
-    }
-
-    /// Returns whether the doubt is about a backend at `applied` and a log that ends at `last`.
-    /// `digest` is what they yield at [`Restart::digest_index`], if they can be replayed to there.
-    pub fn describes(&self, applied: LogIndex, last: LogIndex, digest: Option<u64>) -> bool {
+    /// Returns whether the doubt is about `files`. `digest_at` returns their state digest at an
+    /// index, if they can be replayed to there.
+    ///
+    /// # Errors
+    /// `digest_at` has failed.
+    pub fn describes(
+        &self,
+        files: &DataFiles,
+        digest_at: impl FnOnce(LogIndex) -> Result<Option<u64>, Fatal>,
+    ) -> Result<bool, Fatal> {
         // A flush that was running may have advanced the backend, but nothing takes it back.
         let first = self.flushed.unwrap_or_default().max(LogIndex(1));
+        let is_untouched = files.handling == Handling::Untouched;
+        let has_same_end = is_untouched || files.end() >= self.applied;
         let has_same_indexes = self.applied == LogIndex(0)
-            || ((first..=self.applied).contains(&applied) && last >= self.applied);
+            || ((first..=self.applied).contains(&files.applied) && has_same_end);
 
-        match (&self.cause, digest, self.digest) {
-            (RestartCause::Diverged(_), ..) if failpoint::mutant!("quarantineIgnored") => false,
-            (RestartCause::Diverged(_), Some(digest), Some(wrong)) => digest == wrong,
-            (RestartCause::Diverged(majority), Some(digest), None) => digest != majority.digest,
-            (RestartCause::Diverged(_) | RestartCause::Undone, ..) => has_same_indexes,
-
-            // Whatever its files, the member has once acknowledged the entries.
-            (RestartCause::Stale(_) | RestartCause::Resyncing(_) | RestartCause::Damaged, ..) => {
-                true
+        let majority = match &self.cause {
+            RestartCause::Diverged(_) if failpoint::mutant!("quarantineIgnored") => {
+                return Ok(false);
             }
-        }
+            RestartCause::Diverged(majority) => majority,
+            RestartCause::Undone => return Ok(has_same_indexes),
+            // Whatever its files, the member has once acknowledged the entries.
+            _ => return Ok(true),
+        };
+
+        // Replaced files may have another history, so only the wrong digest convicts them.
+        let is_wrong = match self.digest {
+            Some(wrong) if !is_untouched || files.applied > majority.index => {
+                digest_at(self.applied)?.map(|digest| digest == wrong)
+            }
+            _ => digest_at(majority.index)?.map(|digest| digest != majority.digest),
+        };
+        Ok(is_wrong.unwrap_or(has_same_indexes))
     }
 
     /// Adds to `provenance` what the member must remember once it starts in spite of this doubt.
@@ -175,4 +185,54 @@ pub fn quarantine(
 
     marker.save(disk, layout)?;
     Ok(can_repair)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::{Identity, Lineage, Term};
+
+    const RIGHT: u64 = 1;
+    const WRONG: u64 = 2;
+
+    /// Returns whether a quarantine with a backend at 90, a majority at 95 and a log until 100
+    /// holds for files with these indexes, and this `digest` wherever they can be replayed to.
+    fn holds(handling: Handling, applied: u64, last: u64, digest: u64) -> bool {
+        let majority = Divergence { index: LogIndex(95), digest: RIGHT, witnesses: [].into() };
+        let quarantine = Restart {
+            reason: String::new(),
+            cause: RestartCause::Diverged(majority),
+            applied: LogIndex(100),
+            flushed: Some(LogIndex(90)),
+            digest: Some(WRONG),
+        };
+        let files = DataFiles {
+            identity: Identity::default(),
+            snapshot: LogPosition::default(),
+            committed: &[],
+            last: LogPosition { term: Term(2), index: LogIndex(last) },
+            applied: LogIndex(applied),
+            wal_lineage: Lineage::UNKNOWN,
+            handling,
+        };
+
+        let digest_at = |index: LogIndex| Ok((applied..=last).contains(&index.0).then_some(digest));
+        quarantine.describes(&files, digest_at).unwrap()
+    }
+
+    #[test]
+    fn same_backend_stays_in_quarantine_until_it_proves_right() {
+        assert!(holds(Handling::Untouched, 90, 100, WRONG));
+        assert!(holds(Handling::Untouched, 90, 92, WRONG), "the WAL has lost its end");
+        assert!(holds(Handling::Untouched, 90, 100, 3), "a second error was only in memory");
+        assert!(!holds(Handling::Untouched, 90, 100, RIGHT));
+    }
+
+    #[test]
+    fn replaced_files_stay_in_quarantine_only_with_the_wrong_data() {
+        assert!(holds(Handling::PutBack, 50, 100, WRONG));
+        assert!(!holds(Handling::PutBack, 50, 100, RIGHT));
+        assert!(!holds(Handling::PutBack, 90, 92, RIGHT), "an older copy");
+        assert!(!holds(Handling::TakenOver, 93, 200, 3), "another history");
+    }
 }

@@ -8,22 +8,14 @@
 
 mod v2_store;
 
-use crate::membership::changes::conf_change;
+use crate::lifecycle::bootstrap::{create_wal, initial_entries};
 use crate::{InitialCluster, InitialMember, Layout};
-use api::pb::etcdserverpb::Metadata;
-use api::raft::{
-    ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
-};
-use api::{LogIndex, MemberId, Revision, Term};
+use api::raft::{ConfState, HardState, Snapshot, SnapshotMetadata};
+use api::{Identity, LogIndex, MemberId, Revision, Term};
 use bolt::{Db, Fill};
 use disk::SharedDisk;
-use prost::Message as _;
 use wal::snap::Snapshotter;
-use wal::{Wal, WalError, WalOptions, WalSnapshot};
-
-fn json(member: &InitialMember) -> String {
-    store::member_json(member.id, &member.peer_urls, &member.name)
-}
+use wal::{WalError, WalOptions, WalSnapshot};
 
 /// What a restore does with the alarms of the old cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +52,7 @@ pub fn rewrite_database(
     tx.create_bucket(b"meta")?;
 
     for member in members {
-        tx.put(b"members", format!("{:x}", member.id).into(), json(member).into(), Fill::Half)?;
+        tx.put(b"members", format!("{:x}", member.id).into(), member.json().into(), Fill::Half)?;
     }
 
     for (key, value) in [("consistent_index", members.len() as u64), ("term", 1)] {
@@ -84,20 +76,13 @@ pub fn write_wal(
     options: WalOptions,
 ) -> Result<(), WalError> {
     let members = &cluster.members;
-    let metadata = Metadata { node_id: Some(cluster.id.0), cluster_id: Some(cluster.cluster_id.0) };
-    let metadata = metadata.encode_to_vec().into();
-    let mut log = Wal::create(disk.clone(), &layout.wal, metadata, options)?;
+    let identity = Identity { member_id: cluster.id, cluster_id: cluster.cluster_id };
+    let (mut log, _) = create_wal(&disk, &layout.wal, identity, options)?;
 
     let index = LogIndex(members.len() as u64);
     let term = Term(1);
-    let add = |(index, member): (u64, &InitialMember)| {
-        let data = conf_change(ConfChangeKind::AddNode, member.id, json(member)).encode().into();
-        Entry { term, index: LogIndex(index), kind: EntryKind::ConfChange, data }
-    };
-    let entries: Vec<Entry> = (1..).zip(members).map(add).collect();
-
     let vote = members.first().map_or(MemberId::NONE, |member| member.id);
-    log.append(&HardState { term, vote, commit: index }, &entries)?;
+    log.append(&HardState { term, vote, commit: index }, &initial_entries(members))?;
 
     let conf_state =
         ConfState { voters: members.iter().map(|m| m.id).collect(), ..ConfState::default() };
