@@ -653,9 +653,16 @@ impl World {
             return self.lose_entries(order);
         }
 
+        let old_disk = self.machines[damaged].disk.fork();
         self.let_lag(lagging)?;
+        let last = self.machines[damaged].process().map(|p| p.member.peer_status().last);
         self.stop_all();
-        self.damage_wal(damaged, false);
+
+        // A damaged sector leaves entries that show the lagging member that it is behind.
+        match last {
+            Some(last) if self.rng.one_in(2) => self.lose_entries_since(damaged, old_disk, last),
+            _ => self.damage_wal(damaged, false),
+        }
         self.unmount(unmounted);
         self.machines[unmounted].flags.autopilot = false;
         for m in [unmounted, damaged, lagging] {

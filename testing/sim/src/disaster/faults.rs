@@ -3,10 +3,11 @@
 use super::ledger;
 use super::machine::{self, WAL_OPTIONS, layout};
 use super::world::World;
+use api::LogPosition;
 use api::raft::{Entry, HardState};
-use disk::Fault;
-use member::InitialCluster;
+use disk::{Fault, SimDisk};
 use member::restore::Alarms;
+use member::{InitialCluster, Provenance};
 use std::path::PathBuf;
 
 const SECTOR_BYTES: usize = 512;
@@ -110,6 +111,15 @@ impl World {
         for (offset, byte) in bytes.iter().enumerate().skip(sector_start).take(SECTOR_BYTES) {
             disk.corrupt(&path, offset as u64, *byte);
         }
+    }
+
+    /// Takes machine `m` back to `old_disk`. It remembers only that its log has reached `last`.
+    pub fn lose_entries_since(&mut self, m: usize, old_disk: SimDisk, last: LogPosition) {
+        let disk = old_disk.shared();
+        let mut provenance = Provenance::load(&disk, &layout()).ok().flatten().expect("it has run");
+        provenance.floor.raise(last);
+        provenance.save(&disk, &layout()).expect("the disk is healthy");
+        self.machines[m].disk = old_disk;
     }
 
     /// Changes one byte of an old value in the database of machine `m`. Returns its write, or

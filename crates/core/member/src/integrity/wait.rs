@@ -163,11 +163,12 @@ impl<T> Member<T> {
     /// Returns the position that a log must reach to get this member's vote. An empty member may
     /// have had any entry, so it observes its peers' floors too.
     fn vote_floor(&self) -> LogPosition {
-        let Provenance { floor, history, .. } = self.provenance();
-        match LogEnd::of(self.raft.last_position(), history.lineage) {
-            LogEnd::Empty => floor.position().max(self.wait_state.peer_floor),
-            LogEnd::At(_) => floor.position(),
-        }
+        let own = self.provenance().floor.position();
+        if self.is_empty() { own.max(self.wait_state.peer_floor) } else { own }
+    }
+
+    fn is_empty(&self) -> bool {
+        LogEnd::of(self.raft.last_position(), self.provenance().history.lineage) == LogEnd::Empty
     }
 
     fn is_fenced(&self) -> bool {
@@ -270,9 +271,14 @@ impl<T> Member<T> {
         self.provenance_state.save(&mut self.out.wal_tasks);
     }
 
-    /// Tells raft which logs this member may vote for, and which leaders it may confirm.
+    /// Tells raft which logs this member may vote for, and which leaders it may confirm. An
+    /// empty member votes for none until it has asked its peers for their floors.
     pub(crate) fn update_vote_floor(&mut self) {
-        let floor = if self.is_fenced() { FENCED_FLOOR } else { self.vote_floor() };
+        let is_blind = self.is_empty()
+            && !self.comparison.has_fetched()
+            && self.applied.conf_state().voters.len() > 1;
+
+        let floor = if self.is_fenced() || is_blind { FENCED_FLOOR } else { self.vote_floor() };
         self.raft.set_vote_floor(floor);
         self.raft.set_forgotten_term(self.provenance().floor.lost().term);
     }

@@ -233,6 +233,7 @@ impl<T> Member<T> {
         self.provenance_state.record_members(context!(self), &mut self.out.wal_tasks);
         self.replay(wal_writer)?;
 
+        self.update_vote_floor();
         if self.applied.conf_state().voters != [self.member_id] {
             return Ok(());
         }

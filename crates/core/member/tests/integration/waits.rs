@@ -45,6 +45,7 @@ fn report(driver: &mut Driver, peers: &[&MemberStatus]) {
 #[test]
 fn entries_of_a_learner_are_not_given_up_while_it_restarts() {
     let mut driver = boot(&[1, 2]);
+    report(&mut driver, &[]);
     let learner = store::Member { id: MemberId(3), is_learner: true, ..Default::default() };
     let kind = ConfChangeKind::AddLearnerNode;
     let add = ConfChange { id: 1, kind, node_id: learner.id, context: learner.json().into() };
@@ -66,6 +67,19 @@ fn entries_of_a_learner_are_not_given_up_while_it_restarts() {
     report(&mut driver, &[&voter]);
 
     assert_eq!(lasting_wait(&mut driver), Some(Wait::Entries));
+}
+
+#[test]
+fn empty_member_campaigns_only_after_it_has_asked_for_its_peers_floors() {
+    let mut driver = boot(&[1, 2, 3]);
+    let has_campaigned = |driver: &mut Driver| {
+        lasting_wait(driver);
+        driver.messages.iter().any(|message| message.kind == MessageType::MsgPreVote)
+    };
+    assert!(!has_campaigned(&mut driver));
+
+    report(&mut driver, &[]);
+    assert!(has_campaigned(&mut driver));
 }
 
 #[test]

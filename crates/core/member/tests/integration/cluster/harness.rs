@@ -224,6 +224,9 @@ impl Cluster {
 
         let (member, wal) = boot_with(&disk, initial_members, self.now_ms, config).unwrap();
         self.nodes.insert(id, Node::new(disk, member, wal));
+
+        // An empty member votes only once it has tried to fetch its peers' statuses.
+        self.handle(id, Input::Statuses(BTreeMap::new()));
     }
 
     pub fn node(&mut self, id: u64) -> &mut Node {
