@@ -33,6 +33,9 @@ pub const COMMAND: Command = Command {
     ..Command::EMPTY
 };
 
+const DAMAGE_HINT: &str = "If this member's files are damaged, move the other members first, and then \
+                           replace this one with etcdctl member replace.";
+
 fn run(call: &mut Call) -> Result<(), Exit> {
     let data_dir = Path::new(call.parsed.text("data-dir"));
     if data_dir.as_os_str().is_empty() || call.args().is_empty() {
@@ -42,7 +45,10 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let wanted = parse_list(&lists.join(",")).map_err(Exit::arguments)?;
 
     let wal_dir = Some(call.parsed.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
-    let state = MemberState::load(data_dir, wal_dir, file::lock_timeout(call))?;
+    let state = MemberState::load(data_dir, wal_dir, file::lock_timeout(call)).map_err(|exit| {
+        let error = exit.error.map(|error| format!("{error}\n{DAMAGE_HINT}"));
+        Exit { error, ..exit }
+    })?;
     let moves = plan(&state.members, &state.provenance.members, &wanted).map_err(Exit::error)?;
 
     let layout = Layout::new(data_dir, wal_dir);
@@ -121,5 +127,9 @@ fn find_member<'a>(
     }
 
     let known = Vec::from_iter(members.values().map(|m| format!("{} ({:x})", m.name, m.id)));
-    Err(format!("{name:?} does not name exactly one member; the members are {}", known.join(", ")))
+    Err(format!(
+        "{name:?} does not name exactly one member; this member knows {}. Leave out any that were \
+         added after it had stopped",
+        known.join(", ")
+    ))
 }

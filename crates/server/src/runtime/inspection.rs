@@ -171,8 +171,8 @@ async fn relocation(handler: &Handler) -> Option<Relocation> {
     let id = handler.identity.member_id;
     let own = handler.shared.applied.load().members().into_iter().find(|m| m.id == id.0)?;
 
-    let is_readdressed = handler.shared.moves.pending(id, &own.peer_ur_ls).is_some();
-    handler.shared.inspector.addresses.relocation(&own.peer_ur_ls, is_readdressed).await
+    let pending = handler.shared.moves.pending(id, &own.peer_ur_ls);
+    handler.shared.inspector.addresses.relocation(&own.peer_ur_ls, pending).await
 }
 
 /// Inspects member `id` through its peer port.

@@ -212,7 +212,11 @@ fn doctor_reports_duplicate_member_ids_after_restore() {
     let servers = ["m1", "m2", "m3"].map(|name| {
         let restore = split_args(&format!("snapshot restore backup.db --data-dir {name}"));
         assert_eq!(run_tool(&our_etcdutl(), dir.path(), &[], &restore, b"").code, Some(0));
-        Launch::new(&oxetcd_binary(), &dir.join(name)).start()
+        let stored_url = "--initial-advertise-peer-urls=http://localhost:2380";
+        let own_cluster = "--initial-cluster=default=http://localhost:2380";
+        Launch::new(&oxetcd_binary(), &dir.join(name))
+            .with_flags(&[stored_url, own_cluster])
+            .start()
     });
     let flags =
         format!("--endpoints={}", servers.each_ref().map(|server| server.client_url()).join(","));
@@ -245,7 +249,7 @@ fn doctor_ignores_member_list_of_stale_first_endpoint() {
         let report = assert_findings(
             dir.path(),
             &flags,
-            &[&format!("critical unlisted {stale}"), "note size "],
+            &[&format!("critical unlisted {stale}"), "warning address default", "note size "],
         );
         assert!(!report.to_string().contains("etcdutl recover"), "{report:#}");
     });

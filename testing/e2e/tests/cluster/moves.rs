@@ -77,7 +77,7 @@ async fn all_members_move_at_once_as_the_doctor_says_and_go_opens_the_result() {
 
     for n in 0..3 {
         cluster.kill(n);
-        stdout_of(&mut readdress(&mut cluster, n, list.trim_matches('\'')));
+        stdout_of(&mut readdress(&mut cluster, n, &list.replace('\'', "")));
     }
     cluster.start_members(&[0, 1, 2]);
     assert_moved(&mut cluster).await;
@@ -137,6 +137,44 @@ async fn member_that_still_advertises_its_old_address_keeps_it() {
     cluster.start(0);
     cluster.assert_consistent().await;
     assert_eq!(listed_peer_urls(&cluster, 0).await, old_urls);
+
+    assert!(cluster.server(0).log().contains("this member's move waits"));
+    assert_doctor_says(&cluster, "is pending");
+}
+
+fn assert_doctor_says(cluster: &TestCluster, text: &str) {
+    let report = etcdctl(cluster, &["check", "doctor"]);
+    let report = Vec::from_iter(report.split_whitespace()).join(" ");
+    assert!(report.contains(text), "{report}");
+}
+
+#[tokio::test]
+async fn members_that_swap_addresses_serve_and_finish_after_one_update() {
+    let dir = TempDir::for_cluster("move-swap");
+    let mut cluster = start(&dir, &[]).await;
+    let id = cluster.id(0).await;
+    let [a, b] = [0, 1].map(|n| cluster.launch(n).clone());
+    let list = format!("m1={},m2={}", b.peer_url(), a.peer_url());
+
+    for n in 0..3 {
+        cluster.kill(n);
+        stdout_of(&mut readdress(&mut cluster, n, &list));
+    }
+    cluster.launch(0).peer_port = b.peer_port;
+    cluster.launch(1).peer_port = a.peer_port;
+    cluster.start_members(&[0, 1, 2]);
+    cluster.put_with_retry(0, "swapped").await;
+    assert_doctor_says(&cluster, "is pending");
+    assert!(!cluster.server(0).log().contains("proposed new peer URLs"));
+
+    // The first member frees its listed URL, and takes the other once that is free too.
+    let update = async |cluster: &TestCluster, url: &str| {
+        let args = ["member", "update", &format!("{id:x}"), "--peer-urls", url];
+        cluster.wait_until(url, async || etcdctl(cluster, &args).contains("updated")).await;
+    };
+    update(&cluster, &format!("http://127.0.0.1:{}", free_ports().1)).await;
+    update(&cluster, &b.peer_url()).await;
+    assert_moved(&mut cluster).await;
 }
 
 #[tokio::test]
@@ -153,8 +191,7 @@ async fn doctor_names_a_peer_certificate_that_lacks_the_new_address() {
     cluster.launch(0).flags.push("--initial-advertise-peer-urls=https://localhost:1".into());
     cluster.start(0);
 
-    let report = etcdctl(&cluster, &["check", "doctor"]);
-    let report = Vec::from_iter(report.split_whitespace()).join(" ");
-    assert!(report.contains("--peer-cert-file") && report.contains("does not fit"), "{report}");
-    assert!(report.contains("--peer-urls=https://localhost:1"), "{report}");
+    for text in ["--peer-cert-file", "does not fit", "--peer-urls=https://localhost:1"] {
+        assert_doctor_says(&cluster, text);
+    }
 }

@@ -48,8 +48,19 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) -> b
 
 fn update_needed((member, relocation): (&Member, &Relocation)) -> Finding {
     let urls = relocation.peer_urls.join(",");
-    let problem =
-        format!("it advertises {urls}, but the member list has {}", member.peer_urls.join(","));
+    let stored = member.peer_urls.join(",");
+    if relocation.is_readdressed {
+        let problem =
+            format!("its move to {urls} is pending, so the member list still has {stored}");
+        let remedy = format!(
+            "start it with --initial-advertise-peer-urls={}. If another member is listed there, \
+             first give that one an unused URL with etcdctl member update",
+            shell_quoted(&urls)
+        );
+        return member.finding(Warning, "address", problem, remedy);
+    }
+
+    let problem = format!("it advertises {urls}, but the member list has {stored}");
     let remedy = format!(
         "if it has moved, run: etcdctl member update {:x} --peer-urls={}; otherwise correct its \
          --initial-advertise-peer-urls",

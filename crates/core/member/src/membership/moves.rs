@@ -150,7 +150,14 @@ impl<T> Member<T> {
 
         // Raft drops a conf change while another member's is unapplied.
         state.next_proposal_ms = self.now_ms + self.config.election_timeout_ms();
+
+        // The update would be rejected until the member that has the URL has moved on.
         let id = self.member_id;
+        let others = self.applied.members().into_iter().filter(|member| member.id != id.0);
+        if others.flat_map(|member| member.peer_ur_ls).any(|url| to.contains(&url)) {
+            return;
+        }
+
         let context = store::Member { id, peer_urls: Some(to.clone()), ..Default::default() };
         let mut change = conf_change(ConfChangeKind::UpdateNode, id, context.json());
         change.id = self.ids.next_id();

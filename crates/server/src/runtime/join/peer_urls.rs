@@ -27,9 +27,15 @@ impl Addresses {
         Addresses { flags, certificates }
     }
 
-    /// Returns the advertised peer URLs, unless they are the member's `stored` ones.
-    pub async fn relocation(&self, stored: &[String], is_readdressed: bool) -> Option<Relocation> {
-        let peer_urls = self.flags.moved_to(stored)?.to_vec();
+    /// Returns the member's new peer URLs, if it advertises others than its `stored` ones, or if a
+    /// move to others is `pending`.
+    pub async fn relocation(
+        &self,
+        stored: &[String],
+        pending: Option<&[String]>,
+    ) -> Option<Relocation> {
+        let peer_urls = self.flags.moved_to(stored).or(pending)?.to_vec();
+        let is_readdressed = pending.is_some();
 
         let certificates = self.certificates.clone();
         let check = |(flag, file, host): (&str, String, String)| {
@@ -52,11 +58,16 @@ pub fn warn_of_mismatch<T>(config: &Config, member: &Member<T>) {
     let members = member.applied().members();
     let Some(own) = members.iter().find(|m| m.id == id.0) else { return };
 
-    let expected = member.moves().pending(id, &own.peer_ur_ls).unwrap_or(&own.peer_ur_ls);
     let flags = member.peer_flags();
-    let Some(configured) = flags.moved_to(&own.peer_ur_ls).and(flags.moved_to(expected)) else {
-        return;
-    };
+    let pending = member.moves().pending(id, &own.peer_ur_ls);
+    let Some(configured) = flags.moved_to(pending.unwrap_or(&own.peer_ur_ls)) else { return };
+    if let Some(pending) = pending {
+        return tracing::warn!(
+            readdressed_peer_urls = pending.join(","),
+            configured_peer_urls = configured.join(","),
+            "this member's move waits until --initial-advertise-peer-urls has its new peer URLs"
+        );
+    }
 
     let configured = configured.join(",");
     let listed = config::initial_members(config).map_or(0, |members| members.len());

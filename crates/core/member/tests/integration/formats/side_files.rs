@@ -90,6 +90,25 @@ fn quarantine_is_read_and_reproduced() {
     }
 }
 
+#[test]
+fn moves_are_read_and_reproduced() {
+    let json = serde_json::json!({
+        "version": 1,
+        "members": {"10276657743932975437": {"from": ["http://a:1"], "to": ["http://b:1"]}},
+    });
+    let disk = disk_with("/data/member/moves", json.to_string().as_bytes());
+
+    let moves = member::moves::Moves::load(&disk.shared(), &layout()).unwrap();
+    assert_eq!(
+        moves.urls(IDENTITY.member_id, &["http://a:1".into()]),
+        ["http://b:1", "http://a:1"]
+    );
+
+    moves.save(&disk.shared(), &layout()).unwrap();
+    let written = disk.read_whole(&layout().moves()).unwrap();
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(&written).unwrap(), json);
+}
+
 /// Returns a disk on which the replacement of the database has stopped before its first step.
 fn interrupted_by(plan: &[u8]) -> SimDisk {
     let disk = disk_with(PLAN, plan);
