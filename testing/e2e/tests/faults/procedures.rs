@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 const FOREIGN: &str = "has a different history";
 const BOOTSTRAPPED: &str = "has already been bootstrapped";
+const REVERTED: &str = "tocommit(";
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,8 +45,8 @@ struct Site {
     acknowledged: Keys,
     /// Whether a member has ever ignored a peer of another history.
     had_two_histories: bool,
-    /// Whether a wiped member has exited after the last step, because its peers still list it.
-    has_refused_bootstrap: bool,
+    /// The log of each member's last process that has exited by itself after the last step.
+    exit_logs: [String; 3],
     /// How long a write waits for the cluster. It is long until the operator changes some data.
     write_timeout: Duration,
     dir: TempDir,
@@ -82,7 +83,7 @@ impl Site {
             subject,
             acknowledged: Keys::new(),
             had_two_histories: false,
-            has_refused_bootstrap: false,
+            exit_logs: Default::default(),
             write_timeout: LONG_WAIT,
             dir,
         };
@@ -256,7 +257,7 @@ impl Site {
                     && started.elapsed() > RESTART_DELAY
                     && server.has_exited()
                 {
-                    self.has_refused_bootstrap |= server.log().contains(BOOTSTRAPPED);
+                    self.exit_logs[n] = server.log();
                     self.start(n);
                 }
             }
@@ -314,7 +315,7 @@ impl Site {
 
     /// Returns all keys, if the members become equal and survive the loss of their leader.
     async fn outcome(&mut self, timeout: Duration) -> Option<Keys> {
-        self.has_refused_bootstrap = false;
+        self.exit_logs = Default::default();
         let keys = self.converge(timeout).await?;
         if self.started().len() < ALL.len() {
             return Some(keys);
@@ -323,6 +324,47 @@ impl Site {
         let leader = self.leader().await.unwrap_or(0);
         self.servers[leader] = None;
         self.converge(timeout).await
+    }
+
+    /// Returns the members that have exited with `error` during [`Site::outcome`].
+    fn exited_with(&self, error: &str) -> Vec<usize> {
+        ALL.into_iter().filter(|n| self.exit_logs[*n].contains(error)).collect()
+    }
+
+    /// Restarts the leader, so that the next one has heard from no member.
+    async fn cause_election(&mut self) {
+        for n in self.started() {
+            if self.ids(n).await.is_some_and(|(id, leader)| id == leader) {
+                self.servers[n] = None;
+                return self.start(n);
+            }
+        }
+    }
+
+    /// Stops the members that refuse to bootstrap. Returns whether the others converge, or are too
+    /// few to do so.
+    async fn converges_without_refused(&mut self) -> bool {
+        for n in self.exited_with(BOOTSTRAPPED) {
+            self.servers[n] = None;
+        }
+        self.started().len() < 2 || self.converge(LONG_WAIT).await.is_some()
+    }
+
+    /// Returns whether a wiped member has refused to bootstrap while a peer lists it with client
+    /// URLs. Go etcd has the same rule, but misses that peer if it responds too early or too late.
+    async fn has_rightly_refused_bootstrap(&self) -> bool {
+        let Some(&wiped) = self.exited_with(BOOTSTRAPPED).first() else { return false };
+        let client_url = self.launches[wiped].client_url();
+
+        for n in self.started() {
+            let request = pb::MemberListRequest { linearizable: false };
+            let list = self.wire(n).unary(request::MEMBER_LIST, &request).await;
+            let list: pb::MemberListResponse = list.unwrap_or_default();
+            if list.members.iter().any(|member| member.client_ur_ls.contains(&client_url)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Kills all members, and returns whether two databases differ at a revision that both have.
@@ -352,14 +394,6 @@ async fn run_on_go(flags: &[&str], steps: &[Step]) -> Option<Keys> {
     go.outcome(SHORT_WAIT).await.map(|kept| &kept & &go.acknowledged)
 }
 
-/// Returns whether a wiped member of Go etcd refuses to bootstrap in another run of `steps`.
-///
-/// Go etcd skips that check if no peer responds within a second, which happens on a busy machine.
-async fn go_refuses_too(flags: &[&str], steps: &[Step]) -> bool {
-    let mut go = Site::after(Implementation::Go, flags, steps).await;
-    go.outcome(SHORT_WAIT).await.is_none() && go.has_refused_bootstrap
-}
-
 /// Runs the procedure of `seed` on both servers. Returns how it has ended.
 async fn compare(seed: u64) -> Result<&'static str, String> {
     let mut rng = Rng::new(seed);
@@ -369,7 +403,14 @@ async fn compare(seed: u64) -> Result<&'static str, String> {
 
     let required = run_on_go(&flags, &steps).await;
     let mut site = Site::after(Implementation::Oxetcd, &flags, &steps).await;
-    let kept = site.outcome(if required.is_some() { LONG_WAIT } else { SHORT_WAIT }).await;
+    let mut kept = site.outcome(if required.is_some() { LONG_WAIT } else { SHORT_WAIT }).await;
+
+    // On both servers, a reverted member exits for as long as a leader remembers its old log.
+    // Whether the steps have caused an election since then is a matter of timing.
+    if required.is_some() && kept.is_none() && !site.exited_with(REVERTED).is_empty() {
+        site.cause_election().await;
+        kept = site.outcome(LONG_WAIT).await;
+    }
     let logs = site.logs();
     let failure = |problem: &str| Err(format!("{problem} after {steps:?}\n{logs}"));
 
@@ -384,11 +425,14 @@ async fn compare(seed: u64) -> Result<&'static str, String> {
         (Some(_), None) if !is_sound && site.has_logged(FOREIGN) => {
             Ok("oxetcd protects another history")
         }
+        (Some(_), None) if site.has_rightly_refused_bootstrap().await => {
+            match !is_sound || site.converges_without_refused().await {
+                true => Ok("a wiped member is refused by Go etcd's rule"),
+                false => failure("the members with data do not recover"),
+            }
+        }
         (Some(_), None) if may_fork && site.has_conflicting_data() => {
             Ok("members hold conflicting writes")
-        }
-        (Some(_), None) if site.has_refused_bootstrap && go_refuses_too(&flags, &steps).await => {
-            Ok("Go etcd recovers only by chance")
         }
         (Some(_), None) => failure("only Go etcd recovers"),
         (Some(required), Some(kept)) => {
