@@ -101,7 +101,8 @@ pub enum Affiliation {
     /// The cluster that `--initial-cluster` and its token describe, or one that was restored or
     /// recovered from that, or one whose members have the same flags.
     Configured(InitialCluster),
-    /// `--initial-cluster-state=existing`: the same, or a cluster that has all other listed members.
+    /// `--initial-cluster-state=existing`: the same, or as in Go etcd, a cluster that has the peer
+    /// URLs of all listed members, including this one.
     Existing(InitialCluster),
 }
 
@@ -217,8 +218,8 @@ impl std::fmt::Display for Obstacle {
             Obstacle::ForeignCluster(id, url) => write!(
                 f,
                 "{url} belongs to cluster {id:x}, which is not the one that --initial-cluster and \
-                 --initial-cluster-token describe; correct the flags, or remove this machine's \
-                 peer URL from that cluster. To join it, replace the flags with --join={url}"
+                 --initial-cluster-token describe; correct the flags, or that cluster's member list \
+                 if it has this machine by mistake. To join it, replace the flags with --join={url}"
             ),
             Obstacle::TooManyLearners => f.write_str(
                 "the cluster already has --max-learners learners, including replicas; wait for a \
@@ -380,18 +381,16 @@ impl Joiner {
             let has_url = |url: &String| listed.peer_urls.contains(url);
             view.members.iter().find(|member| member.peer_ur_ls.iter().any(has_url))
         };
-        let is_present =
-            |listed: &&InitialMember| at_url(listed).is_some_and(|m| m.name == listed.name);
 
-        // Go etcd compares no names, but joins only a cluster that expects the machine.
-        let is_expected = self.find_in(view).is_some();
-        let mut others = flags.members.iter().filter(|listed| listed.id != flags.id);
-        let has_others = others.all(|m| is_present(&m) || (is_expected && at_url(m).is_some()));
-        if has_others && matches!(self.affiliation, Affiliation::Existing(_)) {
+        let has_all = flags.members.iter().all(|listed| at_url(listed).is_some());
+        let is_expected = has_all && self.find_in(view).is_some();
+        if is_expected && matches!(self.affiliation, Affiliation::Existing(_)) {
             return true;
         }
 
         // A list may have been extended to grow a cluster that runs with autopilot.
+        let is_present =
+            |listed: &&InitialMember| at_url(listed).is_some_and(|m| m.name == listed.name);
         let mut own_ids = vec![flags.cluster_id];
         if view.has_autopilot() {
             let present = Vec::from_iter(flags.members.iter().filter(is_present).map(|m| m.id));
@@ -960,7 +959,7 @@ mod tests {
 
         check(&new(Configured(flags(&[2, 4]))), go(), "ForeignCluster");
         check(&new(Existing(flags(&[2, 4, 9]))), go(), "ForeignCluster");
-        check(&new(Existing(flags(&[2, 3, 4]))), go(), "AddLearnerNode");
+        check(&new(Existing(flags(&[2, 3, 4]))), go(), "ForeignCluster");
 
         let recovered = InitialCluster { cluster_id: ClusterId(7).related(5), ..flags(&[2]) };
         check(&new(Configured(recovered)), go(), "AddLearnerNode");
