@@ -560,10 +560,14 @@ fn discover(
     records.map_err(Exit::error)
 }
 
-/// Connects, but defers a login that fails for lack of a leader.
+/// Connects, but defers a login that fails for lack of a leader. Only a learner may then respond.
 async fn connect_leniently(config: Config) -> Result<Client, Error> {
+    let deferred = [api::Error::NoLeader, api::Error::NotSupportedForLearner];
+
     match Client::connect(config.clone()).await {
-        Err(e) if e.is_timeout() || e.is(&api::Error::NoLeader) => Client::new(&config),
+        Err(e) if e.is_timeout() || deferred.iter().any(|error| e.is(error)) => {
+            Client::new(&config)
+        }
         outcome => outcome,
     }
 }

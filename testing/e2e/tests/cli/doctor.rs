@@ -300,6 +300,18 @@ fn doctor_reports_learner() {
 }
 
 #[test]
+fn doctor_reports_although_only_a_learner_can_refuse_its_login() {
+    net::run(None, async {
+        let dir = TempDir::for_cluster("doctor-learner-login");
+        let (voter, learner) = with_learner(&oxetcd_binary(), dir.path()).await;
+        voter.kill();
+
+        let flags = format!("--endpoints={} --user=root:secret", learner.client_url());
+        assert_eq!(run_doctor(dir.path(), &flags).1, Some(1));
+    });
+}
+
+#[test]
 fn doctor_reports_expiring_certificate_and_unreachable_member() {
     let dir = TempDir::new("doctor-tls");
     let ca = TestCa::new(dir.path(), "ca");

@@ -142,6 +142,25 @@ async fn member_that_still_advertises_its_old_address_keeps_it() {
     assert_doctor_says(&cluster, "is pending");
 }
 
+#[tokio::test]
+async fn mistyped_move_and_copied_directory_get_their_own_advice() {
+    let dir = TempDir::for_cluster("move-typo");
+    let mut cluster = start(&dir, &[]).await;
+
+    cluster.stop(0);
+    stdout_of(&mut readdress(&mut cluster, 0, "m1=http://127.0.0.1:1"));
+    cluster.launch(0).peer_port = free_ports().1;
+    cluster.start(0);
+    assert_doctor_says(&cluster, "if it has moved, run:");
+
+    cluster.stop(1);
+    cluster.stop(2);
+    cluster.launch(2).data_dir = cluster.launch(1).data_dir.clone();
+    cluster.spawn(2);
+    let has_warned = async || cluster.server(2).log().contains("etcdctl member replace m3");
+    cluster.wait_until("the member warns", has_warned).await;
+}
+
 fn assert_doctor_says(cluster: &TestCluster, text: &str) {
     let report = etcdctl(cluster, &["check", "doctor"]);
     let report = Vec::from_iter(report.split_whitespace()).join(" ");

@@ -295,7 +295,8 @@ fn explain_refusal(boot: &BootConfig, inspection: &Inspection, refusal: Refusal)
         Refusal::ForeignBackend => Fatal::Corrupt(format!(
             "the WAL in {wal} has a different history than the database {db}, as after a restore \
              of only member/snap, so replaying it would corrupt the data. No file was changed. Put \
-             back the WAL and the database together, or make this database a new cluster's: \
+             back the WAL and the database together. Otherwise, if the other members are healthy, \
+             run etcdctl member replace for this one. If not, make this database a new cluster's: \
              etcdutl snapshot restore {db} --skip-hash-check --data-dir NEW-DIR, with this \
              member's --name and --initial-* flags",
             wal = layout.wal.display(),

@@ -1,6 +1,7 @@
 //! Detects a member whose stored peer URLs differ from `--initial-advertise-peer-urls`.
 
 use crate::config::{self, Config, Url};
+use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::Relocation;
 use member::Member;
 use member::moves::PeerFlags;
@@ -35,7 +36,7 @@ impl Addresses {
         pending: Option<&[String]>,
     ) -> Option<Relocation> {
         let peer_urls = self.flags.moved_to(stored).or(pending)?.to_vec();
-        let is_readdressed = pending.is_some();
+        let is_readdressed = pending.is_some_and(|to| to.iter().all(|url| peer_urls.contains(url)));
 
         let certificates = self.certificates.clone();
         let check = |(flag, file, host): (&str, String, String)| {
@@ -65,22 +66,33 @@ pub fn warn_of_mismatch<T>(config: &Config, member: &Member<T>) {
         return tracing::warn!(
             readdressed_peer_urls = pending.join(","),
             configured_peer_urls = configured.join(","),
-            "this member's move waits until --initial-advertise-peer-urls has its new peer URLs"
+            "this member's move waits, because --initial-advertise-peer-urls has other URLs; correct \
+             the flag, or run etcdutl readdress again"
         );
     }
+
+    let is_rightful = |m: &&pb::Member| m.name == config.name && m.peer_ur_ls == configured;
+    let rightful = members.iter().find(is_rightful);
 
     let configured = configured.join(",");
     let listed = config::initial_members(config).map_or(0, |members| members.len());
     let is_alone_unexpectedly = members.len() == 1 && listed > 1;
-    let hint = match is_alone_unexpectedly {
-        true => format!(
+    let hint = match rightful {
+        Some(rightful) => format!(
+            "this data directory is member {}'s, but the flags are member {name}'s; check \
+             --data-dir. A copy of a peer's directory cannot become another member, so to replace \
+             lost data, run `etcdctl member replace {name} --peer-urls={configured}`",
+            own.name,
+            name = rightful.name
+        ),
+        None if is_alone_unexpectedly => format!(
             "this member is alone in its cluster although --initial-cluster lists {listed} \
              members, as happens after a restore without --name. Stop all members and restore \
              each again; for this one, run `etcdutl snapshot restore FILE --data-dir=DIR \
              --name={} --initial-cluster={} --initial-advertise-peer-urls={configured}`",
             config.name, config.initial_cluster
         ),
-        false => format!(
+        None => format!(
             "peers connect to the stored URLs. If this member has moved, run `etcdctl member \
              update {id:x} --peer-urls={configured}`. If the cluster has no quorum because its \
              members have moved, stop each, and run `etcdutl readdress NAME=PEER-URL,... --data-dir \

@@ -139,9 +139,10 @@ impl Rebuild {
                      have them"
                 }
             };
+            let known_end = Some(self.former_last).filter(|last| last.index != LogIndex::MAX);
             tracing::error!(
                 readable_until = %self.last(),
-                written_until = %self.former_last,
+                written_until = known_end.map(|last| last.to_string()),
                 "the WAL has lost entries; {consequence}"
             );
         }
