@@ -1,0 +1,64 @@
+//! Gives the Recovery service access to the member.
+
+use super::{Handler, login};
+use crate::runtime::state::responder::Responder;
+use api::Error;
+use api::pb::oxetcdpb::{Assessment, Login};
+use futures_util::future::BoxFuture;
+use grpc::{Caller, MemberApi as _};
+use member::audit::Category;
+use member::repair::Order;
+use member::{Input, Principal, Response};
+use tokio::sync::oneshot;
+
+impl grpc::RecoveryApi for Handler {
+    fn recover(
+        &self,
+        caller: Caller,
+        login: Option<Login>,
+        order: Option<Order>,
+    ) -> BoxFuture<'_, Result<Assessment, Error>> {
+        Box::pin(async move {
+            let principal = self.authenticate_without_quorum(&caller, login).await?;
+
+            let category =
+                if order.is_some() { Category::Administration } else { Category::Routine };
+            let tracker = self.track_call(&caller, &principal, category);
+            tracker.run(self.recover_as(&principal, order)).await
+        })
+    }
+}
+
+impl Handler {
+    /// Identifies the caller by `login` if there is one, because getting a token needs a quorum.
+    pub(super) async fn authenticate_without_quorum(
+        &self,
+        caller: &Caller,
+        login: Option<Login>,
+    ) -> Result<Principal, Error> {
+        let Some(login) = login else { return Ok(self.authenticate(caller.clone()).await) };
+
+        let tracker = self.track_login(caller, &login.name);
+        tracker.run(login::verify_locally(self, login)).await
+    }
+
+    async fn recover_as(
+        &self,
+        principal: &Principal,
+        order: Option<Order>,
+    ) -> Result<Assessment, Error> {
+        self.require_admin(principal).await?;
+
+        // A full inbox drops the responder, which closes `response`.
+        let (out, response) = oneshot::channel();
+        let responder = Responder::callback(move |outcome| {
+            let _ = out.send(outcome);
+        });
+        let _ = self.inbox.try_send(Input::Recovery { responder, order }.into());
+
+        match response.await.unwrap_or(Err(Error::RequestTooManyRequests))? {
+            Response::Recovery(assessment) => Ok(*assessment),
+            _ => Err(Error::Other("internal error: unexpected response to a recovery".into())),
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! Serves `oxetcdpb.Usage/Inspect`: the event log, the links to the peers, and the same of a peer.
+//!
+//! Peers are probed only on request, so an unobserved cluster makes no additional connections.
+
+use super::handler::Handler;
+use crate::runtime::peers::forward;
+use crate::runtime::process::clock::Clock;
+use crate::runtime::startup::join::peer_urls::Addresses;
+use crate::runtime::state::responder::Responder;
+use crate::runtime::state::shared::Shared;
+use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::{
+    BackupView, Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation,
+};
+use api::{Error, MemberId};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use grpc::{MemberApi as _, UsageApi as _};
+use member::event_log::{Event, EventLog, Kind, Observation};
+use member::status::PeerStatus;
+use member::{Call, Input, Principal, Request, Response};
+use parking_lot::Mutex;
+use prost::Message as _;
+use rafthttp::{PeerClient, Url};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// Time allowed for each of the concurrent parts of an inspection. A stalled part must not keep the
+/// others from the operator.
+const PART_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for connecting to a peer and inspecting it.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a result is reused, which bounds the work that callers can cause.
+const REUSE: Duration = Duration::from_millis(500);
+
+/// A value that at most one task computes at a time, and that is then reused for [`REUSE`].
+#[derive(Default)]
+struct Cached<T>(tokio::sync::Mutex<CacheState<T>>);
+
+#[derive(Default)]
+enum CacheState<T> {
+    #[default]
+    Empty,
+    Started(Instant),
+    Computed(Instant, T),
+}
+
+impl<T: Clone> Cached<T> {
+    async fn get(&self, compute: impl Future<Output = T>) -> T {
+        let mut state = self.0.lock().await;
+        match *state {
+            CacheState::Computed(at, ref value) if at.elapsed() < REUSE => return value.clone(),
+            // The previous caller has disconnected, which must not allow more work.
+            CacheState::Started(at) => tokio::time::sleep_until((at + REUSE).into()).await,
+            CacheState::Computed(..) | CacheState::Empty => {}
+        }
+
+        *state = CacheState::Started(Instant::now());
+        let value = compute.await;
+        *state = CacheState::Computed(Instant::now(), value.clone());
+        value
+    }
+}
+
+/// The state from which inspections are served.
+pub struct Inspector {
+    clock: Clock,
+    event_log: Mutex<EventLog>,
+    backup_url: String,
+    addresses: Addresses,
+    /// Why the latest backup task failed, unless the backup has recovered since.
+    backup_error: Mutex<Option<String>>,
+    backup_view: Mutex<Option<BackupView>>,
+    probes: Cached<Vec<PeerLink>>,
+    /// The encoded response to peers.
+    for_peers: Cached<Bytes>,
+    /// Serves the requests of peers. The reference is weak because the handler owns this struct.
+    handler: OnceLock<Weak<Handler>>,
+}
+
+impl Inspector {
+    pub fn new(clock: Clock, backup_url: String, addresses: Addresses) -> Inspector {
+        Inspector {
+            clock,
+            event_log: Mutex::default(),
+            backup_url,
+            addresses,
+            backup_error: Mutex::default(),
+            backup_view: Mutex::default(),
+            probes: Cached::default(),
+            for_peers: Cached::default(),
+            handler: OnceLock::new(),
+        }
+    }
+
+    /// Lets peers inspect this member for as long as `handler` exists.
+    pub fn serve_peers_with(&self, handler: &Arc<Handler>) {
+        self.handler.get_or_init(|| Arc::downgrade(handler));
+    }
+
+    /// Adds the changes of the member's state to the event log.
+    pub fn observe(&self, observation: Observation) {
+        self.event_log.lock().observe(self.clock.now_ms(), observation);
+    }
+
+    /// Adds a successful step of a backup to the event log.
+    pub fn record_backup(&self, text: impl Into<String>) {
+        self.record(Event::change(Kind::Backup, MemberId::NONE, text));
+    }
+
+    /// Adds an event to the event log.
+    pub fn record(&self, event: Event) {
+        self.event_log.lock().record(self.clock.now_ms(), event);
+    }
+
+    /// Notes what the uploader sees now.
+    #[cfg(feature = "backup")]
+    pub fn set_backup_view(&self, view: BackupView) {
+        *self.backup_view.lock() = Some(view);
+    }
+
+    /// Notes that the backup has failed, or with `None` that it has recovered. A series of failures
+    /// is one event.
+    #[cfg(feature = "backup")]
+    pub fn set_backup_error(&self, error: Option<String>) {
+        let previous = std::mem::replace(&mut *self.backup_error.lock(), error.clone());
+
+        match (previous, error) {
+            (None, Some(error)) => {
+                let text = format!("the backup failed: {error}");
+                self.record(Event::fault(Kind::Backup, MemberId::NONE, text));
+            }
+            (Some(_), None) => self.record_backup("the backup resumed"),
+            _ => {}
+        }
+    }
+}
+
+/// Inspects the local member.
+pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
+    let inspector = &handler.shared.inspector;
+
+    let probes = inspector.probes.get(probe_peers(handler));
+    let details = async { if with_details { Some(details(handler).await) } else { None } };
+    let relocation = timeout(PART_TIMEOUT, relocation(handler));
+    let (mut peers, details, relocation) = tokio::join!(probes, details, relocation);
+
+    let backup_error = inspector.backup_error.lock().clone().unwrap_or_default();
+    let now_ms = inspector.clock.now_ms();
+    let event_log = inspector.event_log.lock();
+    for link in &mut peers {
+        link.outage = event_log.outage(now_ms, MemberId(link.member_id));
+    }
+
+    let backup_url = inspector.backup_url.clone();
+    let backup = inspector.backup_view.lock().clone();
+    Inspection {
+        events: event_log.events(now_ms),
+        peers,
+        backup_error,
+        details,
+        backup_url,
+        backup,
+        relocation: relocation.ok().flatten(),
+    }
+}
+
+async fn relocation(handler: &Handler) -> Option<Relocation> {
+    let id = handler.identity.member_id;
+    let own = handler.shared.applied.load().members().into_iter().find(|m| m.id == id.0)?;
+
+    let pending = handler.shared.moves.pending(id, &own.peer_ur_ls);
+    handler.shared.inspector.addresses.relocation(&own.peer_ur_ls, pending).await
+}
+
+/// Inspects member `id` through its peer port.
+///
+/// # Errors
+/// The member does not exist, is unreachable, runs Go etcd or refuses.
+pub async fn of_peer(shared: &Shared, id: MemberId) -> Result<Inspection, Error> {
+    let members = shared.dialed_members();
+    let peer = members.iter().find(|member| member.id == id.0).ok_or(Error::MemberNotFound)?;
+    let client = PeerClient::new(shared.credentials.connector.clone(), PART_TIMEOUT, PEER_TIMEOUT);
+
+    let mut failure = "it has no valid peer URL".to_owned();
+    for url in peer.peer_ur_ls.iter().flat_map(|url| Url::parse(url)) {
+        match rafthttp::inspection(&client, &url).await.map(Inspection::decode) {
+            Ok(Ok(inspection)) => return Ok(inspection),
+            Ok(Err(e)) => failure = e.to_string(),
+            Err(e) => failure = e.to_string(),
+        }
+    }
+    Err(Error::Other(format!("cannot inspect member {id:x}: {failure}").into()))
+}
+
+/// Returns the encoded inspection of the local member for a caller on the peer port.
+///
+/// # Errors
+/// The caller may not be a member, or this member is starting or stopping.
+pub async fn for_peer(shared: &Shared) -> Result<Bytes, Error> {
+    // An inspection names keys and users, which only root may see. After a restart, the member may
+    // not have applied the entry that enabled auth yet.
+    if !shared.status.catch_up().await {
+        return Err(Error::Timeout);
+    }
+    if shared.is_peer_port_open && shared.applied.load().auth().is_enabled() {
+        return Err(Error::PermissionDenied);
+    }
+
+    let inspector = &shared.inspector;
+    let handler = inspector.handler.get().and_then(Weak::upgrade).ok_or(Error::Stopped)?;
+    let encode = async { of_self(&handler, true).await.encode_to_vec().into() };
+    Ok(inspector.for_peers.get(encode).await)
+}
+
+async fn details(handler: &Handler) -> InspectionDetails {
+    let (status, activity, limits) = tokio::join!(
+        timeout(PART_TIMEOUT, status(handler)),
+        timeout(PART_TIMEOUT, handler.activity()),
+        timeout(PART_TIMEOUT, handler.limits()),
+    );
+
+    let page = metrics::scrape(Some(&handler.stats()), &Default::default()).unwrap_or_default();
+    let members =
+        if handler.is_learner() { Vec::new() } else { handler.shared.applied.load().members() };
+
+    InspectionDetails {
+        status: status.ok().flatten(),
+        members,
+        metrics: String::from_utf8_lossy(page.body()).into_owned(),
+        activity: activity.ok().and_then(Result::ok),
+        limits: limits.ok().and_then(Result::ok),
+    }
+}
+
+async fn status(handler: &Handler) -> Option<pb::StatusResponse> {
+    let (out, response) = oneshot::channel();
+    let responder = Responder::callback(move |outcome| {
+        let _ = out.send(outcome);
+    });
+
+    // A full inbox drops the responder, which closes `response`.
+    let request = Request::Status(pb::StatusRequest {});
+    let call = Call::new(responder, Principal::Member, request, handler.shared.limits.max_txn_ops);
+    let _ = handler.inbox.try_send(Input::Call(call).into());
+
+    match response.await {
+        Ok(Ok(Response::Status(status))) => Some(status),
+        _ => None,
+    }
+}
+
+/// Connects to each peer, with the TLS files as they are now.
+async fn probe_peers(handler: &Handler) -> Vec<PeerLink> {
+    let mut peers = handler.shared.dialed_members();
+    peers.retain(|peer| peer.id != handler.identity.member_id.0);
+
+    // A new client has no connection to reuse.
+    let connector = handler.shared.credentials.connector.clone();
+    let client = PeerClient::new(connector, PART_TIMEOUT, PART_TIMEOUT);
+    join_all(peers.iter().map(|peer| probe(&client, peer))).await
+}
+
+/// Tries all URLs of `peer`. As for raft, one that works is enough.
+async fn probe(client: &PeerClient, peer: &pb::Member) -> PeerLink {
+    let urls: Vec<Url> = peer.peer_ur_ls.iter().flat_map(|url| Url::parse(url)).collect();
+    let results = join_all(urls.iter().map(|url| forward::status(client, url))).await;
+
+    let mut link = PeerLink { member_id: peer.id, ..PeerLink::default() };
+    match results.into_iter().reduce(Result::or) {
+        Some(Ok(None)) => link.set_process(PeerProcess::GoEtcd),
+        Some(Ok(Some(PeerStatus::Running(_)))) => link.set_process(PeerProcess::Oxetcd),
+        Some(Ok(Some(PeerStatus::Joining { .. }))) => link.set_process(PeerProcess::Joining),
+        Some(Ok(Some(PeerStatus::Repairing { .. }))) => link.set_process(PeerProcess::Repairing),
+        Some(Ok(Some(PeerStatus::Untrusted))) => link.set_process(PeerProcess::Unknown),
+        Some(Err(e)) => link.dial_error = format!("{:.512}", e.to_string()),
+        None => link.dial_error = "it has no valid peer URL".to_owned(),
+    }
+    link
+}

@@ -1,0 +1,5 @@
+//! Accepts connections, and turns client requests into calls to the engine, reads and watches.
+
+pub mod handler;
+pub mod inspection;
+pub mod net;

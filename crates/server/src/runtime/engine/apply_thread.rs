@@ -1,0 +1,35 @@
+//! The apply thread, which applies committed entries while the core thread keeps running raft.
+
+use crate::runtime::process::threads::spawn;
+use crate::runtime::state::inbox::{Inbox, Message};
+use crate::runtime::state::shared::Shared;
+use member::{ApplyJob, Fatal};
+use queue::{Sender, queue};
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Starts the thread and returns its queue. The member runs at most one job at a time.
+///
+/// # Errors
+/// The thread could not be spawned.
+pub fn start(inbox: Inbox, shared: Arc<Shared>) -> Result<Sender<Box<ApplyJob>>, Fatal> {
+    let (sender, jobs) = queue::<Box<ApplyJob>>(1);
+
+    spawn("apply", move || {
+        for job in jobs.iter() {
+            let started = Instant::now();
+            match job.run() {
+                Ok(done) => {
+                    let applied = Message::Applied(Box::new(done), started.elapsed());
+                    shared.idle_core.complete(&inbox, applied);
+                }
+                Err(e) => {
+                    shared.lifecycle.fail(e);
+                    return;
+                }
+            }
+        }
+    })?;
+
+    Ok(sender)
+}

@@ -1,0 +1,5 @@
+//! Runs reads on the published state, and delivers responses to the network threads.
+
+pub mod readers;
+pub mod reply_batcher;
+pub mod streams;

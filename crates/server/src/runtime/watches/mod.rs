@@ -1,0 +1,4 @@
+//! Serves watch streams from the changes that the engine publishes.
+
+pub mod event_batcher;
+pub mod hub;
