@@ -3,23 +3,18 @@
 //! Peers are probed only on request, so an unobserved cluster makes no additional connections.
 
 use super::handler::Handler;
+use super::relocation::Addresses;
 use crate::runtime::peers::forward;
-use crate::runtime::process::clock::Clock;
-use crate::runtime::startup::join::peer_urls::Addresses;
 use crate::runtime::state::responder::Responder;
 use crate::runtime::state::shared::Shared;
 use api::pb::etcdserverpb as pb;
-use api::pb::oxetcdpb::{
-    BackupView, Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation,
-};
+use api::pb::oxetcdpb::{Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation};
 use api::{Error, MemberId};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use grpc::{MemberApi as _, UsageApi as _};
-use member::event_log::{Event, EventLog, Kind, Observation};
 use member::status::PeerStatus;
 use member::{Call, Input, Principal, Request, Response};
-use parking_lot::Mutex;
 use prost::Message as _;
 use rafthttp::{PeerClient, Url};
 use std::sync::{Arc, OnceLock, Weak};
@@ -66,13 +61,9 @@ impl<T: Clone> Cached<T> {
 
 /// The state from which inspections are served.
 pub struct Inspector {
-    clock: Clock,
-    event_log: Mutex<EventLog>,
-    backup_url: String,
     addresses: Addresses,
-    /// Why the latest backup task failed, unless the backup has recovered since.
-    backup_error: Mutex<Option<String>>,
-    backup_view: Mutex<Option<BackupView>>,
+    /// Whether the peer port admits others than members.
+    is_peer_port_open: bool,
     probes: Cached<Vec<PeerLink>>,
     /// The encoded response to peers.
     for_peers: Cached<Bytes>,
@@ -81,14 +72,10 @@ pub struct Inspector {
 }
 
 impl Inspector {
-    pub fn new(clock: Clock, backup_url: String, addresses: Addresses) -> Inspector {
+    pub fn new(addresses: Addresses, is_peer_port_open: bool) -> Inspector {
         Inspector {
-            clock,
-            event_log: Mutex::default(),
-            backup_url,
             addresses,
-            backup_error: Mutex::default(),
-            backup_view: Mutex::default(),
+            is_peer_port_open,
             probes: Cached::default(),
             for_peers: Cached::default(),
             handler: OnceLock::new(),
@@ -99,72 +86,17 @@ impl Inspector {
     pub fn serve_peers_with(&self, handler: &Arc<Handler>) {
         self.handler.get_or_init(|| Arc::downgrade(handler));
     }
-
-    /// Adds the changes of the member's state to the event log.
-    pub fn observe(&self, observation: Observation) {
-        self.event_log.lock().observe(self.clock.now_ms(), observation);
-    }
-
-    /// Adds a successful step of a backup to the event log.
-    pub fn record_backup(&self, text: impl Into<String>) {
-        self.record(Event::change(Kind::Backup, MemberId::NONE, text));
-    }
-
-    /// Adds an event to the event log.
-    pub fn record(&self, event: Event) {
-        self.event_log.lock().record(self.clock.now_ms(), event);
-    }
-
-    /// Notes what the uploader sees now.
-    #[cfg(feature = "backup")]
-    pub fn set_backup_view(&self, view: BackupView) {
-        *self.backup_view.lock() = Some(view);
-    }
-
-    /// Notes that the backup has failed, or with `None` that it has recovered. A series of failures
-    /// is one event.
-    #[cfg(feature = "backup")]
-    pub fn set_backup_error(&self, error: Option<String>) {
-        let previous = std::mem::replace(&mut *self.backup_error.lock(), error.clone());
-
-        match (previous, error) {
-            (None, Some(error)) => {
-                let text = format!("the backup failed: {error}");
-                self.record(Event::fault(Kind::Backup, MemberId::NONE, text));
-            }
-            (Some(_), None) => self.record_backup("the backup resumed"),
-            _ => {}
-        }
-    }
 }
 
 /// Inspects the local member.
 pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
-    let inspector = &handler.shared.inspector;
-
-    let probes = inspector.probes.get(probe_peers(handler));
+    let probes = handler.inspector.probes.get(probe_peers(handler));
     let details = async { if with_details { Some(details(handler).await) } else { None } };
     let relocation = timeout(PART_TIMEOUT, relocation(handler));
-    let (mut peers, details, relocation) = tokio::join!(probes, details, relocation);
+    let (peers, details, relocation) = tokio::join!(probes, details, relocation);
 
-    let backup_error = inspector.backup_error.lock().clone().unwrap_or_default();
-    let now_ms = inspector.clock.now_ms();
-    let event_log = inspector.event_log.lock();
-    for link in &mut peers {
-        link.outage = event_log.outage(now_ms, MemberId(link.member_id));
-    }
-
-    let backup_url = inspector.backup_url.clone();
-    let backup = inspector.backup_view.lock().clone();
-    Inspection {
-        events: event_log.events(now_ms),
-        peers,
-        backup_error,
-        details,
-        backup_url,
-        backup,
-        relocation: relocation.ok().flatten(),
-    }
+    let relocation = relocation.ok().flatten();
+    Inspection { details, relocation, ..handler.shared.journal.report(peers) }
 }
 
 async fn relocation(handler: &Handler) -> Option<Relocation> {
@@ -172,7 +104,7 @@ async fn relocation(handler: &Handler) -> Option<Relocation> {
     let own = handler.shared.applied.load().members().into_iter().find(|m| m.id == id.0)?;
 
     let pending = handler.shared.moves.pending(id, &own.peer_ur_ls);
-    handler.shared.inspector.addresses.relocation(&own.peer_ur_ls, pending).await
+    handler.inspector.addresses.relocation(&own.peer_ur_ls, pending).await
 }
 
 /// Inspects member `id` through its peer port.
@@ -199,17 +131,16 @@ pub async fn of_peer(shared: &Shared, id: MemberId) -> Result<Inspection, Error>
 ///
 /// # Errors
 /// The caller may not be a member, or this member is starting or stopping.
-pub async fn for_peer(shared: &Shared) -> Result<Bytes, Error> {
+pub async fn for_peer(inspector: &Inspector, shared: &Shared) -> Result<Bytes, Error> {
     // An inspection names keys and users, which only root may see. After a restart, the member may
     // not have applied the entry that enabled auth yet.
     if !shared.status.catch_up().await {
         return Err(Error::Timeout);
     }
-    if shared.is_peer_port_open && shared.applied.load().auth().is_enabled() {
+    if inspector.is_peer_port_open && shared.applied.load().auth().is_enabled() {
         return Err(Error::PermissionDenied);
     }
 
-    let inspector = &shared.inspector;
     let handler = inspector.handler.get().and_then(Weak::upgrade).ok_or(Error::Stopped)?;
     let encode = async { of_self(&handler, true).await.encode_to_vec().into() };
     Ok(inspector.for_peers.get(encode).await)

@@ -1,18 +1,18 @@
 //! The apply thread, which applies committed entries while the core thread keeps running raft.
 
+use super::idle_core::IdleCore;
+use crate::runtime::process::lifecycle::Lifecycle;
 use crate::runtime::process::threads::spawn;
-use crate::runtime::state::inbox::{Inbox, Message};
-use crate::runtime::state::shared::Shared;
+use crate::runtime::state::inbox::Message;
 use member::{ApplyJob, Fatal};
 use queue::{Sender, queue};
-use std::sync::Arc;
 use std::time::Instant;
 
 /// Starts the thread and returns its queue. The member runs at most one job at a time.
 ///
 /// # Errors
 /// The thread could not be spawned.
-pub fn start(inbox: Inbox, shared: Arc<Shared>) -> Result<Sender<Box<ApplyJob>>, Fatal> {
+pub fn start(core: IdleCore, lifecycle: Lifecycle) -> Result<Sender<Box<ApplyJob>>, Fatal> {
     let (sender, jobs) = queue::<Box<ApplyJob>>(1);
 
     spawn("apply", move || {
@@ -21,10 +21,10 @@ pub fn start(inbox: Inbox, shared: Arc<Shared>) -> Result<Sender<Box<ApplyJob>>,
             match job.run() {
                 Ok(done) => {
                     let applied = Message::Applied(Box::new(done), started.elapsed());
-                    shared.idle_core.complete(&inbox, applied);
+                    core.complete(applied);
                 }
                 Err(e) => {
-                    shared.lifecycle.fail(e);
+                    lifecycle.fail(e);
                     return;
                 }
             }

@@ -2,10 +2,10 @@
 //! to other threads; the member makes all decisions. Requests that arrive during one WAL sync share
 //! the next one.
 
-use super::idle_core::Load;
+use super::idle_core::{IdleCore, Load};
 use super::standby::Standby;
 use super::wal_thread::{WalHandle, WalQueue};
-use crate::runtime::observation::member_metrics::MetricsRecorder;
+use crate::runtime::observation::member_metrics::{MetricsRecorder, report_limit};
 use crate::runtime::peers::forward::Forwarder;
 use crate::runtime::peers::transport::{PeerEvent, Peers};
 use crate::runtime::process::clock::Clock;
@@ -65,6 +65,7 @@ pub struct Core {
     pub verify: Verify,
     /// Set while other threads may step the member; see the module `idle_core`.
     pub idle: Option<Idle>,
+    pub idle_core: IdleCore,
     pub load: Load,
     /// The member's `tracing` span, which peer threads lack.
     pub span: tracing::Span,
@@ -82,9 +83,10 @@ impl Core {
     pub fn run(self, mut wal: WalHandle) {
         let shared = self.shared.clone();
         let lifecycle = &shared.lifecycle;
+        let idle_core = self.idle_core.clone();
         let core = Arc::new(Mutex::new(self));
 
-        let attachment = shared.idle_core.attach(&core);
+        let attachment = idle_core.attach(&core);
         shared.status.watchdog.attach();
         if let Err(e) = Core::event_loop(&core, &mut wal) {
             lifecycle.fail(e);
@@ -246,7 +248,7 @@ impl Core {
     ) -> Result<Option<WalSynced>, Fatal> {
         let tasks = std::mem::take(&mut core.wal_tasks);
         if core.member.is_pipelined() {
-            wal.spawn_thread(&core.inbox_sender, &core.shared)?;
+            wal.spawn_thread(&core.idle_core, &core.shared.lifecycle)?;
             return wal.submit(tasks);
         }
         if tasks.is_empty() {
@@ -406,7 +408,7 @@ impl Core {
     fn on_members_changed(&mut self) {
         let applied = self.member.applied().clone();
         self.peers.sync_members(&applied);
-        self.shared.inspector.observe(self.member.observation());
+        self.shared.journal.observe(self.member.observation());
 
         self.shared.status.set_learner(self.member.is_learner());
         self.host.on_role(self.member.is_learner());
@@ -474,7 +476,7 @@ impl Core {
             status.candidacy.can_lead &= self.shared.lifecycle.phase() == Phase::Running;
             *self.shared.peer_status.lock() = status;
 
-            self.shared.inspector.observe(self.member.observation());
+            self.shared.journal.observe(self.member.observation());
         }
     }
 
@@ -536,9 +538,7 @@ impl Core {
                     });
                 }
                 Output::Serving => self.on_serving(),
-                Output::Dropped(reason) => {
-                    crate::runtime::reads::reply_batcher::report_limit(&reason)
-                }
+                Output::Dropped(reason) => report_limit(&reason),
                 Output::Note(text) => info!("{text}"),
                 Output::RaftLog(line) => crate::runtime::observation::log_lines::raft(&line),
                 Output::MembersChanged => have_members_changed = true,
@@ -615,7 +615,7 @@ impl Core {
         }
 
         // From here on, changes are new ones and belong in the event log.
-        self.shared.inspector.observe(self.member.observation());
+        self.shared.journal.observe(self.member.observation());
 
         info!("ready to serve client requests");
         self.host.on_role(self.member.is_learner());

@@ -20,29 +20,35 @@ const LOAD_WINDOW: Duration = Duration::from_millis(100);
 const BUSY_FROM: Duration = Duration::from_millis(25);
 
 /// Other threads' access to the core.
-#[derive(Default)]
-pub struct IdleCore(Mutex<Weak<Mutex<Core>>>);
+#[derive(Clone)]
+pub struct IdleCore {
+    core: Arc<Mutex<Weak<Mutex<Core>>>>,
+    inbox: Inbox,
+}
 
 /// Ends the access when it is dropped, after waiting for a thread that is using the core.
 pub struct Attachment<'a>(&'a IdleCore);
 
 impl Drop for Attachment<'_> {
     fn drop(&mut self) {
-        let Attachment(IdleCore(access)) = self;
-        *access.lock() = Weak::new();
+        *self.0.core.lock() = Weak::new();
     }
 }
 
 impl IdleCore {
+    pub fn new(inbox: Inbox) -> IdleCore {
+        IdleCore { core: Arc::default(), inbox }
+    }
+
     pub fn attach(&self, core: &Arc<Mutex<Core>>) -> Attachment<'_> {
-        *self.0.lock() = Arc::downgrade(core);
+        *self.core.lock() = Arc::downgrade(core);
         Attachment(self)
     }
 
     /// Handles the queued inputs on this thread if the core is idle. Never waits for the core. If
     /// it returns `false`, the caller must wake the core thread.
     pub fn try_step(&self) -> bool {
-        let Some(access) = self.0.try_lock() else { return false };
+        let Some(access) = self.core.try_lock() else { return false };
         let Some(core) = access.upgrade() else { return false };
 
         core.try_lock().is_some_and(|mut core| core.step_if_idle())
@@ -50,12 +56,12 @@ impl IdleCore {
 
     /// Queues the result of admitted work, and has it handled by this thread or by the core thread.
     /// It is discarded if the member has stopped.
-    pub fn complete(&self, inbox: &Inbox, result: Message) {
-        let _ = inbox.try_send_without_wake(result, usize::MAX);
+    pub fn complete(&self, result: Message) {
+        let _ = self.inbox.try_send_without_wake(result, usize::MAX);
 
         let is_handled = self.try_step();
         if !is_handled {
-            inbox.wake();
+            self.inbox.wake();
         }
     }
 }

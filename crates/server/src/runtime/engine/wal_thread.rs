@@ -3,14 +3,12 @@
 //!
 //! [is pipelined]: member::Member::is_pipelined
 
-use crate::runtime::process::lifecycle::Phase;
+use super::idle_core::IdleCore;
+use crate::runtime::process::lifecycle::{Lifecycle, Phase};
 use crate::runtime::process::pending_io::as_wal_writer;
 use crate::runtime::process::threads::spawn;
-use crate::runtime::state::inbox::Inbox;
-use crate::runtime::state::shared::Shared;
 use member::{Fatal, Input, WalSynced, WalTask, WalWriter};
 use queue::{Receiver, Sender, queue};
-use std::sync::Arc;
 use std::thread::JoinHandle;
 
 /// A handle to the WAL writer, which runs either inline or on its own thread.
@@ -62,14 +60,14 @@ impl WalHandle {
     ///
     /// # Errors
     /// The thread could not be spawned.
-    pub fn spawn_thread(&mut self, inbox: &Inbox, shared: &Arc<Shared>) -> Result<(), Fatal> {
+    pub fn spawn_thread(&mut self, core: &IdleCore, lifecycle: &Lifecycle) -> Result<(), Fatal> {
         let Some(writer) = self.inline.take() else { return Ok(()) };
 
         let (tasks, queue) = queue(usize::MAX);
-        let inbox = inbox.clone();
-        let shared = shared.clone();
+        let core = core.clone();
+        let lifecycle = lifecycle.clone();
 
-        let work = move || run(*writer, &queue, &inbox, &shared);
+        let work = move || run(*writer, &queue, &core, &lifecycle);
         let thread = spawn("wal-writer", || as_wal_writer(work))?;
         self.thread = Some(WalThread { tasks: WalQueue(tasks), thread });
         Ok(())
@@ -137,8 +135,8 @@ impl WalHandle {
 fn run(
     mut writer: WalWriter,
     tasks: &Receiver<Vec<WalTask>>,
-    inbox: &Inbox,
-    shared: &Shared,
+    core: &IdleCore,
+    lifecycle: &Lifecycle,
 ) -> Option<WalWriter> {
     while let Ok(first) = tasks.recv() {
         let mut batch = first.into_iter().chain(tasks.try_iter().flatten());
@@ -146,9 +144,9 @@ fn run(
 
         match written.and_then(|()| writer.sync()) {
             // If the core has stopped, discard the result but keep writing the queued tasks.
-            Ok(done) => shared.idle_core.complete(inbox, Input::WalSynced(Box::new(done)).into()),
+            Ok(done) => core.complete(Input::WalSynced(Box::new(done)).into()),
             Err(e) => {
-                shared.lifecycle.fail(e);
+                lifecycle.fail(e);
                 return None;
             }
         }
@@ -156,6 +154,6 @@ fn run(
 
     // A failed member does not join this thread. A returned writer would then keep its segments
     // locked after the thread counts as exited, when a recovery needs them.
-    let has_failed = shared.lifecycle.phase() == Phase::Failed;
+    let has_failed = lifecycle.phase() == Phase::Failed;
     if has_failed { None } else { Some(writer) }
 }

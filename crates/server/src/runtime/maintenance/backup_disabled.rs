@@ -6,7 +6,6 @@ use crate::runtime::state::inbox::Inbox;
 use crate::runtime::state::shared::Shared;
 use api::{Identity, Term};
 use member::InitialCluster;
-use std::convert::Infallible;
 use std::sync::Arc;
 use store::capture::PendingDeltas;
 
@@ -28,11 +27,11 @@ pub fn start(
     _identity: Identity,
     _shared: &Arc<Shared>,
     _inbox: &Inbox,
-) -> Result<Option<Service>, Infallible> {
+) -> Result<Option<Service>, !> {
     Ok(None)
 }
 
-pub fn check(_config: &Config) -> Result<(), Infallible> {
+pub fn check(_config: &Config) -> Result<(), !> {
     Ok(())
 }
 

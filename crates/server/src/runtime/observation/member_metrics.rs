@@ -5,7 +5,6 @@
 use super::log_lines::size_text;
 use super::slow_requests;
 use crate::config::Config;
-use crate::runtime::state::shared::Shared;
 use api::MemberId;
 use member::{ActionCounts, Member, MemberStats, Stall, Stalls};
 use metrics::{HealthStats, Progress, RaftStats};
@@ -25,9 +24,9 @@ pub struct CoreStatus {
     pub stalls: Stalls,
 }
 
-/// Returns the current stalls for a scrape, even if the core thread is blocked.
-pub fn health(shared: &Shared, status: &CoreStatus) -> HealthStats {
-    let own = shared.status.stall();
+/// Returns the stalls for a scrape. `own` and `pending_sync` are current even if the core thread,
+/// which writes `status`, is blocked.
+pub fn health(status: &CoreStatus, own: Option<Stall>, pending_sync: Duration) -> HealthStats {
     let causes = [
         Stall::Wal,
         Stall::Backend,
@@ -45,8 +44,20 @@ pub fn health(shared: &Shared, status: &CoreStatus) -> HealthStats {
     HealthStats {
         causes: causes.map(|cause| (cause.name(), own == Some(cause))).to_vec(),
         stalled_members: stalls.iter().map(|(id, stall)| (id.0, stall.name())).collect(),
-        pending_sync: shared.pending_io.age(),
+        pending_sync,
     }
+}
+
+/// Reports the limit behind an error from the member or the store, if there is one.
+pub fn report_limit(error: &api::Error) {
+    let limit = match error {
+        api::Error::RequestTooManyRequests => metrics::Limit::WriteBacklog,
+        api::Error::RequestTooLarge | api::Error::TooManyOps => metrics::Limit::RequestSize,
+        api::Error::NoSpace => metrics::Limit::Space,
+        api::Error::Coded(api::Code::ResourceExhausted, _) => metrics::Limit::RequestMemory,
+        _ => return,
+    };
+    limit.report();
 }
 
 /// Sets the metrics through which the doctor compares the members' settings.

@@ -1,6 +1,7 @@
 //! What operators see of a member: log lines, metrics, traces and the audit log.
 
 pub mod audit;
+pub mod journal;
 pub mod log_lines;
 pub mod member_metrics;
 pub mod request_steps;

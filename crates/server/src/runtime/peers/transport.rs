@@ -13,6 +13,7 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{ClusterId, Identity, LeaseId, LogIndex, MemberId, Revision};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use grpc::Caller;
 use member::fair::Flow;
 use member::incoming::SnapshotReceiver;
@@ -64,6 +65,22 @@ pub enum PeerEvent {
     Removed,
 }
 
+/// What the transport needs from the components that depend on it.
+pub trait Upcalls: Send + Sync {
+    /// Handles the queued inputs on this thread if the core is idle. Returns whether it did.
+    fn try_step(&self) -> bool;
+
+    /// Returns the encoded inspection of this member.
+    fn inspect(&self) -> BoxFuture<'_, Result<Bytes, api::Error>>;
+}
+
+/// The components to which the transport passes what it receives.
+pub struct Receivers {
+    pub inbox: Inbox,
+    pub readers: Readers,
+    pub upcalls: Arc<dyn Upcalls>,
+}
+
 /// The transport's interface to the member. It has its own queue to the core thread, so that client
 /// load cannot delay heartbeats.
 #[derive(Clone)]
@@ -82,6 +99,7 @@ pub struct PeerHandler {
     inbox: Inbox,
     shared: Arc<Shared>,
     readers: Readers,
+    upcalls: Arc<dyn Upcalls>,
     identity: PeerIdentity,
     snap_dir: PathBuf,
     snapshots: Arc<SnapshotReceiver>,
@@ -104,14 +122,14 @@ pub struct Peers {
 
 /// Creates both ends of the peer queue. The transport is added later with `Peers::attach`.
 pub fn channel(
-    inbox: Inbox,
+    receivers: Receivers,
     shared: Arc<Shared>,
-    readers: Readers,
     identity: PeerIdentity,
     snap_dir: PathBuf,
     heartbeats: HeartbeatMonitor,
     remotes: &[MemberInfo],
 ) -> (PeerHandler, Peers) {
+    let Receivers { inbox, readers, upcalls } = receivers;
     let (sender, inputs) = queue::bypass(inbox.clone(), || inbox::Message::Wake);
     let sender = Arc::new(sender);
     let waiting = Arc::<AtomicUsize>::default();
@@ -125,6 +143,7 @@ pub fn channel(
         inbox,
         shared: shared.clone(),
         readers,
+        upcalls,
         identity,
         snapshots: Arc::new(incoming::receiver(snap_dir.clone())),
         snap_dir,
@@ -414,7 +433,7 @@ impl LocalMember for PeerHandler {
     }
 
     fn flush_received(&self) {
-        let is_handled = self.shared.idle_core.try_step();
+        let is_handled = self.upcalls.try_step();
         if !is_handled {
             self.inputs.wake();
         }
@@ -475,7 +494,7 @@ impl LocalMember for PeerHandler {
     }
 
     fn versions(&self) -> (String, String) {
-        crate::runtime::clients::handler::versions(&self.shared)
+        self.shared.applied.versions()
     }
 
     /// Handles a promotion that another member forwarded, authorizing it with the original client's
@@ -554,11 +573,11 @@ impl LocalMember for PeerHandler {
 
     fn inspection(&self) -> ReplyReceiver<Result<Bytes, api::Error>> {
         let (mut out, receiver) = oneshot::channel();
-        let shared = self.shared.clone();
+        let upcalls = self.upcalls.clone();
 
         tokio::spawn(async move {
             let result = tokio::select! {
-                result = crate::runtime::clients::inspection::for_peer(&shared) => result,
+                result = upcalls.inspect() => result,
                 () = out.closed() => return,
             };
             let _ = out.send(result);

@@ -8,8 +8,7 @@
 //! A reader never waits for a client. Streams submit one bounded step at a time (see
 //! `super::streams`).
 
-use super::reply_batcher::report_limit;
-use super::streams::client_error;
+use crate::runtime::observation::member_metrics::report_limit;
 use crate::runtime::observation::slow_requests;
 use crate::runtime::process::parallelism::Parallelism;
 use crate::runtime::process::thread_pool::ThreadPool;
@@ -516,4 +515,12 @@ fn count_ranges(txn: &pb::TxnResponse) -> u64 {
         _ => 0,
     };
     txn.responses.iter().map(count).sum()
+}
+
+/// Returns the error for the client, or stops the member if the backend has failed.
+pub fn client_error(shared: &Shared, error: store::Error) -> api::Error {
+    match error {
+        store::Error::Refused(error) => error,
+        e => shared.lifecycle.fail(e.into()),
+    }
 }

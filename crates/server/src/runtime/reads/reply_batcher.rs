@@ -8,6 +8,7 @@
 //! The queue holds only results for open calls, whose number the stream limits bound.
 
 use super::readers::{Job, Readers, observe};
+use crate::runtime::observation::member_metrics::report_limit;
 use crate::runtime::observation::request_steps;
 use crate::runtime::state::request_tracker::Tracker;
 use crate::runtime::state::responder::{Responder, WorkerId, pair_bytes};
@@ -16,7 +17,6 @@ use grpc::memory::{CallMemory, EXEMPT_BYTES, Purpose};
 use member::Responder as _;
 use member::fair::{Class, FairQueue, Flow};
 use member::{Outcome, Principal, Request, Response, access, read};
-use metrics::Limit;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
@@ -137,18 +137,6 @@ fn hold(response: Response, memory: Option<&CallMemory>) -> Outcome {
         memory.lock().hold(Purpose::Work, bytes).map_err(|_| api::Error::Timeout)?;
     }
     Ok(response)
-}
-
-/// Reports the limit behind an error from the member or the store, if there is one.
-pub fn report_limit(error: &api::Error) {
-    let limit = match error {
-        api::Error::RequestTooManyRequests => Limit::WriteBacklog,
-        api::Error::RequestTooLarge | api::Error::TooManyOps => Limit::RequestSize,
-        api::Error::NoSpace => Limit::Space,
-        api::Error::Coded(api::Code::ResourceExhausted, _) => Limit::RequestMemory,
-        _ => return,
-    };
-    limit.report();
 }
 
 /// Holds back write responses while a network thread works off a backlog of watch events.

@@ -8,7 +8,7 @@
 //! Every step of a streaming RPC checks the caller's current permissions, so revoking them ends the
 //! stream.
 
-use super::readers::Readers;
+use super::readers::{Readers, client_error};
 use crate::runtime::observation::log_lines::SnapshotSave;
 use crate::runtime::state::db_snapshot::{OutgoingSnapshot, ReadError};
 use crate::runtime::state::shared::Shared;
@@ -273,14 +273,6 @@ async fn read_part(
     read.await
 }
 
-/// Returns the error for the client, or stops the member if the backend has failed.
-pub fn client_error(shared: &Shared, error: store::Error) -> api::Error {
-    match error {
-        store::Error::Refused(error) => error,
-        e => shared.lifecycle.fail(e.into()),
-    }
-}
-
 /// Returns the messages of a database snapshot, followed by one with its SHA-256 digest. `opened`
 /// yields the caller, the snapshot and its storage version.
 pub fn snapshot(
@@ -385,7 +377,7 @@ impl SnapshotReader {
         let checksum = Bytes::copy_from_slice(self.digest.finish().as_ref());
         messages.push(message(checksum, 0));
         self.log.finish();
-        self.shared.inspector.record_backup("a client downloaded a snapshot");
+        self.shared.journal.record_backup("a client downloaded a snapshot");
         metrics::BACKEND_SNAPSHOT.observe_seconds(self.started.elapsed());
         Ok((messages, None))
     }

@@ -33,11 +33,6 @@ use rafthttp::{Connector, MemberInfo};
 use remote_peers::RemotePeers;
 use std::sync::Arc;
 
-/// Returns a reverse DNS lookup function. Calling that function may block.
-pub fn reverse_resolver() -> tls::ReverseLookup {
-    Arc::new(|address| dns::Resolver::system().reverse_lookup(address).map_err(|e| e.to_string()))
-}
-
 /// The initial cluster for a new WAL, and the peers to contact until the membership is replicated.
 #[derive(Default)]
 pub struct Bootstrap {

@@ -6,19 +6,22 @@ use crate::config::gates::Gate;
 use crate::config::{Config, Url};
 use crate::logging::{Level, LogRecord};
 use crate::runtime::clients::handler::Handler;
+use crate::runtime::clients::inspection::{self, Inspector};
 use crate::runtime::clients::net;
+use crate::runtime::clients::relocation::Addresses;
 use crate::runtime::engine::core;
 use crate::runtime::engine::idle_core::{IdleCore, Load};
 use crate::runtime::engine::wal_thread::WalHandle;
 use crate::runtime::maintenance::corruption::{self, Checker};
 use crate::runtime::observation::audit::{AuditLog, CloseGuard};
+use crate::runtime::observation::journal::Journal;
 use crate::runtime::observation::log_lines;
 use crate::runtime::observation::member_metrics::MetricsRecorder;
 use crate::runtime::observation::spans::Collector;
 use crate::runtime::peers::forward::Forwarder;
 use crate::runtime::peers::heartbeats::HeartbeatMonitor;
 use crate::runtime::peers::transport;
-use crate::runtime::peers::transport::{PeerHandler, Peers};
+use crate::runtime::peers::transport::{PeerHandler, Peers, Receivers};
 use crate::runtime::process::clock::Clock;
 use crate::runtime::process::disk::measured;
 use crate::runtime::process::lifecycle::{ExitReason, Host, Lifecycle, Phase};
@@ -40,6 +43,7 @@ use crate::runtime::state::tenant_limits::TenantLimits;
 use crate::runtime::watches::hub;
 use api::Identity;
 use crossbeam_channel::bounded;
+use futures_util::future::BoxFuture;
 use member::repair::Repair;
 use member::{BootConfig, Fatal, InitialCluster, Joined, Layout, Member, Tuning, Verify};
 use parking_lot::Mutex;
@@ -211,6 +215,10 @@ fn serve(
 
     // Start the worker threads.
     let readers = Readers::new(parallelism, &shared);
+    let idle_core = IdleCore::new(inbox.clone());
+    let addresses = Addresses::new(config, member.peer_flags().clone());
+    let is_peer_port_open = security::peer_port_exposure(config).is_some();
+    let inspector = Arc::new(Inspector::new(addresses, is_peer_port_open));
     let wiring = Wiring {
         config,
         credentials: &credentials,
@@ -218,6 +226,8 @@ fn serve(
         shared: &shared,
         inbox: &inbox,
         readers: &readers,
+        idle_core: &idle_core,
+        inspector: &inspector,
     };
     wiring.start_monitor()?;
     wiring.start_limits_monitor()?;
@@ -236,7 +246,7 @@ fn serve(
     // Start the core thread and its helpers.
     let mut wal = WalHandle::new(wal);
     if member.is_pipelined() {
-        wal.spawn_thread(&inbox, &shared)?;
+        wal.spawn_thread(&idle_core, lifecycle)?;
     }
     corruption::start(config, checker, &shared, &inbox)?;
     let core = core::Core {
@@ -245,7 +255,10 @@ fn serve(
         wal_tasks: Vec::new(),
         peers,
         forwarder: Forwarder::start(shared.clone(), credentials.connector.clone(), inbox.clone())?,
-        apply_jobs: crate::runtime::engine::apply_thread::start(inbox.clone(), shared.clone())?,
+        apply_jobs: crate::runtime::engine::apply_thread::start(
+            idle_core.clone(),
+            lifecycle.clone(),
+        )?,
         inbox_sender: inbox.clone(),
         inbox: messages,
         shared: shared.clone(),
@@ -258,6 +271,7 @@ fn serve(
         recorder: MetricsRecorder::default(),
         next_peer_status_ms: 0,
         idle: None,
+        idle_core: idle_core.clone(),
         load: Load::new(Instant::now()),
         span: tracing::Span::current(),
         stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
@@ -270,7 +284,7 @@ fn serve(
     // Serve clients until the member stops.
     let handler = |worker| wiring.client_handler(worker, &streams, &transport);
     let inspection_handler = Arc::new(handler(WorkerId(0)));
-    shared.inspector.serve_peers_with(&inspection_handler);
+    inspector.serve_peers_with(&inspection_handler);
     listeners.report_liveness(host, inspection_handler.clone());
     let spans = collector.as_ref().map(Collector::spans);
     net::serve(config, listeners, connections, handler, (deliveries, spans))?;
@@ -338,7 +352,6 @@ fn shared_state(
     cpus: usize,
 ) -> Result<Shared, Fatal> {
     let timeout = request_timeout(config);
-    let addresses = join::peer_urls::Addresses::new(config, member.peer_flags().clone());
 
     Ok(Shared {
         tenant_limits: None,
@@ -349,7 +362,6 @@ fn shared_state(
         snapshot_save_steps: Default::default(),
         memory: crate::runtime::process::memory::Memory::new(config.memory_limit),
         lifecycle: lifecycle.clone(),
-        idle_core: IdleCore::default(),
         scheduler: Scheduler::new(config.background_cpu_percent, cpus),
         auth: Auth::new(config, clock, timeout)?,
         db_snapshots: db_snapshot::DbSnapshots::new(snap_dir(config)),
@@ -359,12 +371,7 @@ fn shared_state(
         peer_status: Mutex::new(member.peer_status()),
         moves: member.moves().clone(),
         backup: Mutex::default(),
-        is_peer_port_open: security::peer_port_exposure(config).is_some(),
-        inspector: crate::runtime::clients::inspection::Inspector::new(
-            clock,
-            config.backup_url.clone(),
-            addresses,
-        ),
+        journal: Journal::new(clock, config.backup_url.clone()),
         usage: Arc::default(),
         features: config.feature_gates.all().collect(),
         limits: Limits {
@@ -386,6 +393,25 @@ struct Wiring<'a> {
     shared: &'a Arc<Shared>,
     inbox: &'a Inbox,
     readers: &'a Readers,
+    idle_core: &'a IdleCore,
+    inspector: &'a Arc<Inspector>,
+}
+
+/// Connects the peer transport to the engine and to the inspections.
+struct PeerUpcalls {
+    idle_core: IdleCore,
+    inspector: Arc<Inspector>,
+    shared: Arc<Shared>,
+}
+
+impl transport::Upcalls for PeerUpcalls {
+    fn try_step(&self) -> bool {
+        self.idle_core.try_step()
+    }
+
+    fn inspect(&self) -> BoxFuture<'_, Result<bytes::Bytes, api::Error>> {
+        Box::pin(inspection::for_peer(&self.inspector, &self.shared))
+    }
 }
 
 impl Wiring<'_> {
@@ -474,10 +500,15 @@ impl Wiring<'_> {
         let heartbeats =
             HeartbeatMonitor::new(Duration::from_millis(self.config.heartbeat_interval));
 
+        let upcalls = Arc::new(PeerUpcalls {
+            idle_core: self.idle_core.clone(),
+            inspector: self.inspector.clone(),
+            shared: self.shared.clone(),
+        });
+
         transport::channel(
-            self.inbox.clone(),
+            Receivers { inbox: self.inbox.clone(), readers: self.readers.clone(), upcalls },
             self.shared.clone(),
-            self.readers.clone(),
             identity,
             snap_dir(self.config),
             heartbeats,
@@ -525,6 +556,7 @@ impl Wiring<'_> {
             streams: streams.clone(),
             readers: self.readers.clone(),
             shared: self.shared.clone(),
+            inspector: self.inspector.clone(),
             transport: transport.clone(),
             identity: self.identity,
             worker,

@@ -3,7 +3,6 @@
 
 use crate::config::gates::Gate;
 use crate::config::{Config, Url, join_urls, tls_version};
-use crate::runtime::startup::join::reverse_resolver;
 use grpc::TlsPolicy;
 use member::Fatal;
 use metrics::KeyFileStats;
@@ -335,6 +334,13 @@ fn with_self_signed(
     let cert = generated.cert.display().to_string();
     let key = generated.key.display().to_string();
     Ok(Settings { cert, key, skip_verify: true, ..settings })
+}
+
+/// Returns a reverse DNS lookup function. Calling that function may block.
+fn reverse_resolver() -> tls::ReverseLookup {
+    Arc::new(|address| {
+        client::dns::Resolver::system().reverse_lookup(address).map_err(|e| e.to_string())
+    })
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use super::auth;
 use super::db_snapshot;
 use super::security;
 use super::status::Status;
+use crate::runtime::observation::journal::Journal;
 use crate::runtime::observation::member_metrics;
 use crate::runtime::process::clock::Clock;
 use crate::runtime::process::lifecycle::Lifecycle;
@@ -33,7 +34,6 @@ pub struct Shared {
     pub audit: Option<Arc<crate::runtime::observation::audit::AuditLog>>,
     pub memory: crate::runtime::process::memory::Memory,
     pub lifecycle: Lifecycle,
-    pub idle_core: crate::runtime::engine::idle_core::IdleCore,
     /// Shares the CPU between requests and background work.
     pub scheduler: Scheduler,
     /// The token provider and the password hashing pool.
@@ -52,9 +52,7 @@ pub struct Shared {
     pub backup: Mutex<Option<metrics::BackupStats>>,
     /// The secret under which the backup names its states, for peers. It is empty if there is none.
     pub backup_secret: Mutex<bytes::Bytes>,
-    /// Whether the peer port admits others than members.
-    pub is_peer_port_open: bool,
-    pub inspector: crate::runtime::clients::inspection::Inspector,
+    pub journal: Journal,
     pub usage: Arc<grpc::UsageRecorder>,
     /// Feature gates: name, stage, and whether it is on.
     pub features: Vec<(String, &'static str, bool)>,
@@ -122,6 +120,16 @@ impl AppliedState {
     /// Returns the latest state for a read that may take long.
     pub fn load_full(&self) -> Arc<Applied> {
         self.state.load_full()
+    }
+
+    /// Returns the cluster and storage versions that `GET /version` reports.
+    pub fn versions(&self) -> (String, String) {
+        let applied = self.load();
+        let or_else = |version: Option<&str>, unknown: &str| version.unwrap_or(unknown).to_owned();
+
+        let cluster = or_else(applied.cluster_version(), "not_decided");
+        let storage = or_else(applied.storage_version(), "unknown");
+        (cluster, storage)
     }
 
     /// Returns a receiver that is notified when users or roles change, or auth is enabled or

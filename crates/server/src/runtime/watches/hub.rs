@@ -205,14 +205,15 @@ impl Streams {
         caller: Caller,
         name: String,
         owner: Owner,
-        handler: crate::runtime::clients::handler::Handler,
+        shared: Arc<Shared>,
+        authenticator: impl Authenticate,
     ) -> grpc::WatchStream {
         let stream = StreamId(self.next.fetch_add(1, Ordering::Relaxed));
         let (requests, inputs) = mpsc::channel(16);
         let (outputs, responses) = mpsc::channel(STREAM_CHANNEL);
         let taken = Arc::<AtomicUsize>::default();
 
-        let client = Client { caller, name, owner, shared: handler.shared.clone(), handler };
+        let client = Client { caller, name, owner, shared, authenticator };
         let hub = self.assign_hub();
         let consumed = taken.clone();
         runtime.spawn(async move {
@@ -223,16 +224,22 @@ impl Streams {
     }
 }
 
+/// Finds out who the client of a watch stream is.
+pub trait Authenticate: Send + Sync + 'static {
+    /// Authenticates `caller`. May wait for this member to catch up with the cluster.
+    fn principal(&self, caller: &Caller) -> impl Future<Output = Principal> + Send;
+}
+
 /// The credentials of a watch stream's client.
-struct Client {
+struct Client<A> {
     name: String,
     owner: Owner,
     caller: Caller,
     shared: Arc<Shared>,
-    handler: crate::runtime::clients::handler::Handler,
+    authenticator: A,
 }
 
-impl Client {
+impl<A: Authenticate> Client<A> {
     /// Returns the principal of `request`, once the audit log lets it run.
     async fn admit(&self, request: &pb::WatchRequest) -> Principal {
         let principal = self.principal().await;
@@ -248,7 +255,7 @@ impl Client {
         if let Caller { token: None, common_name: None, principal: None, .. } = self.caller {
             return Principal::Anonymous;
         }
-        self.handler.principal(&self.caller).await
+        self.authenticator.principal(&self.caller).await
     }
 }
 
@@ -257,7 +264,7 @@ impl Client {
 async fn forward(
     inbox: &Sender<Message>,
     stream: StreamId,
-    client: Client,
+    client: Client<impl Authenticate>,
     mut requests: mpsc::Receiver<pb::WatchRequest>,
     responses: mpsc::Sender<WatchOutput>,
     taken: Arc<AtomicUsize>,

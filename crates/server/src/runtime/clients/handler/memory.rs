@@ -2,7 +2,7 @@
 //! here, whether it came by gRPC, as JSON, or from the Lock and Election services.
 
 use super::Handler;
-use crate::runtime::reads::reply_batcher::report_limit;
+use crate::runtime::observation::member_metrics::report_limit;
 use crate::runtime::state::responder::Responder;
 use member::Responder as _;
 use member::memory::cost;

@@ -8,6 +8,7 @@ mod tracking;
 mod usage;
 
 use crate::config::Url;
+use crate::runtime::clients::inspection::Inspector;
 use crate::runtime::observation::member_metrics;
 use crate::runtime::reads::readers::{Readers, queue_full};
 use crate::runtime::reads::reply_batcher::{self};
@@ -59,6 +60,7 @@ pub struct Handler {
     pub streams: hub::Streams,
     pub readers: Readers,
     pub shared: Arc<Shared>,
+    pub inspector: Arc<Inspector>,
     pub transport: Transport,
     pub identity: Identity,
     /// The network thread that this handler runs on.
@@ -432,7 +434,8 @@ impl grpc::MemberApi for Handler {
     }
 
     fn watch(&self, caller: Caller, client: String, owner: grpc::Owner) -> WatchStream {
-        self.streams.open(&tokio::runtime::Handle::current(), caller, client, owner, self.clone())
+        let runtime = tokio::runtime::Handle::current();
+        self.streams.open(&runtime, caller, client, owner, self.shared.clone(), self.clone())
     }
 
     fn leader_known(&self) -> watch::Receiver<bool> {
@@ -466,7 +469,7 @@ impl grpc::MemberApi for Handler {
     }
 
     fn versions(&self) -> (String, String) {
-        versions(&self.shared)
+        self.shared.applied.versions()
     }
 
     fn alarms(&self) -> Vec<pb::AlarmMember> {
@@ -522,7 +525,11 @@ impl grpc::MemberApi for Handler {
         let alarms = applied.alarms().into_iter();
 
         MemberStats {
-            health: member_metrics::health(&self.shared, &status),
+            health: member_metrics::health(
+                &status,
+                self.shared.status.stall(),
+                self.shared.pending_io.age(),
+            ),
             backup: *self.shared.backup.lock(),
             limits: self.shared.tenant_limits.as_ref().map(|limits| limits.stats()),
             audit: self.shared.audit.as_ref().map(|log| log.stats()),
@@ -585,14 +592,10 @@ fn normalize_peer_urls(mut request: Request) -> Result<Request, api::Error> {
     Ok(request)
 }
 
-/// Returns the cluster and storage versions that `GET /version` reports.
-pub fn versions(shared: &Shared) -> (String, String) {
-    let applied = shared.applied.load();
-    let or_else = |version: Option<&str>, unknown: &str| version.unwrap_or(unknown).to_owned();
-
-    let cluster = or_else(applied.cluster_version(), "not_decided");
-    let storage = or_else(applied.storage_version(), "unknown");
-    (cluster, storage)
+impl hub::Authenticate for Handler {
+    fn principal(&self, caller: &Caller) -> impl Future<Output = Principal> + Send {
+        Handler::principal(self, caller)
+    }
 }
 
 #[cfg(test)]

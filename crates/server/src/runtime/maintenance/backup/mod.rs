@@ -3,7 +3,7 @@
 mod files;
 
 use crate::config::Config;
-use crate::runtime::clients::inspection::Inspector;
+use crate::runtime::observation::journal::Journal;
 use crate::runtime::process::lifecycle::Phase;
 use crate::runtime::state::db_snapshot::OutgoingSnapshot;
 use crate::runtime::state::inbox::Inbox;
@@ -280,7 +280,7 @@ impl Host for LocalMember {
     }
 
     fn notify(&self, notice: Notice) {
-        record_event(&self.shared.inspector, &notice);
+        record_event(&self.shared.journal, &notice);
 
         match notice {
             Notice::Standing(timeline, standing) => log_standing(timeline, &standing),
@@ -310,7 +310,7 @@ impl Host for LocalMember {
 
     fn set_status(&self, status: Status) {
         self.save_new_mount_point();
-        self.shared.inspector.set_backup_view(self.view(status.sighting));
+        self.shared.journal.set_backup_view(self.view(status.sighting));
 
         let reported = self.reported_overflows.swap(status.overflows, Ordering::Relaxed);
         if status.overflows > reported {
@@ -330,16 +330,16 @@ impl Host for LocalMember {
 }
 
 /// Adds the notices that matter in an incident to the member's event log.
-fn record_event(inspector: &Inspector, notice: &Notice) {
-    let fault = |text: &str| inspector.record(Event::fault(Kind::Backup, MemberId::NONE, text));
+fn record_event(journal: &Journal, notice: &Notice) {
+    let fault = |text: &str| journal.record(Event::fault(Kind::Backup, MemberId::NONE, text));
 
     match notice {
         Notice::Snapshot(snapshot) => {
             let revision = snapshot.end.revision;
-            inspector.record_backup(format!("a snapshot of revision {revision} was backed up"));
+            journal.record_backup(format!("a snapshot of revision {revision} was backed up"));
         }
-        Notice::Failed(error) => inspector.set_backup_error(Some(error.to_string())),
-        Notice::Recovered => inspector.set_backup_error(None),
+        Notice::Failed(error) => journal.set_backup_error(Some(error.to_string())),
+        Notice::Recovered => journal.set_backup_error(None),
         Notice::Damaged(..) => fault("a backup object was found damaged"),
         Notice::Standing(_, Standing::Conflict(_) | Standing::Dropped) => {
             fault("another cluster uses the backup URL");
