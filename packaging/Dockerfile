@@ -2,7 +2,7 @@
 # mv.
 #   docker build -f packaging/Dockerfile -t etcd .
 # Without a daemon: cargo xtask release image
-FROM docker.io/library/rust:1.95-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --profile published --locked --bins -p oxetcd-etcd -p oxetcd-etcdctl -p oxetcd-etcdutl

@@ -58,10 +58,11 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v5
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
+      - uses: actions/setup-python@v6
       - uses: mamba-org/setup-micromamba@v2
-      - run: rustup toolchain install 1.95 --component clippy && rustup default 1.95
+      - run: rustup toolchain install 1.100 --component clippy && rustup default 1.100
       # Several stages install Debian packages.
       - run: sudo apt-get update
       # Network namespaces and small file systems need root.

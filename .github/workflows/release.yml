@@ -45,7 +45,7 @@ jobs:
           apt-get install --yes --no-install-recommends \
             build-essential busybox-static ca-certificates cmake curl git openssl
           curl --proto =https --tlsv1.2 --fail --silent --show-error https://sh.rustup.rs |
-            sh -s -- -y --no-modify-path --profile minimal --default-toolchain 1.95 --component llvm-tools
+            sh -s -- -y --no-modify-path --profile minimal --default-toolchain 1.100 --component llvm-tools
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
         env:
           DEBIAN_FRONTEND: noninteractive
@@ -86,7 +86,7 @@ jobs:
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/tools" \
             --override-channels --channel conda-forge mdbook=0.5
           echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
-      - run: rustup toolchain install 1.95 && rustup default 1.95
+      - run: rustup toolchain install 1.100 && rustup default 1.100
       - run: cargo xtask book
       - uses: actions/upload-pages-artifact@v3
         with:
@@ -172,7 +172,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 && rustup default 1.95
+      - run: rustup toolchain install 1.100 && rustup default 1.100
       - run: packaging/publish crates
         env:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}

@@ -5,7 +5,6 @@
 
 use oxetcd_client::{Bytes, Client, Config, Error, EventType};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 /// The most recently printed value of each key.
@@ -30,7 +29,7 @@ async fn sync(client: &Client, prefix: &str, known: &mut Known) -> Result<i64, E
 }
 
 /// Reads the keys, and then prints their changes until the watch fails.
-async fn follow(client: &Client, prefix: &str, known: &mut Known) -> Result<Infallible, Error> {
+async fn follow(client: &Client, prefix: &str, known: &mut Known) -> Result<!, Error> {
     // Start right after the store's revision at the read, not after a key's revision. The watch
     // changes members by itself, and fails only if the events that it missed have been compacted.
     let revision = sync(client, prefix, known).await?;

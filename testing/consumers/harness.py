@@ -7,9 +7,6 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 # The limit for a command or wait that has no bound of its own. It only detects a hang.
 TIMEOUT_SECONDS = 90
@@ -65,7 +62,7 @@ def run(*command: str | Path) -> str:
     return result.stdout.strip()
 
 
-def wait_until(what: str, attempt: Callable[[], T], seconds: float = TIMEOUT_SECONDS) -> T:
+def wait_until[T](what: str, attempt: Callable[[], T], seconds: float = TIMEOUT_SECONDS) -> T:
     """Repeats `attempt` until it no longer raises `Failure`, and returns its result."""
     deadline = time.monotonic() + seconds
     while True:

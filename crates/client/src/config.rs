@@ -16,7 +16,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 #[cfg(feature = "tls")]
 pub(crate) type TlsClient = tls::Client;
 #[cfg(not(feature = "tls"))]
-pub(crate) type TlsClient = std::convert::Infallible;
+pub(crate) type TlsClient = !;
 
 /// Callback invoked when an attempt of a call starts and when it fails.
 pub type Observer = Arc<dyn Fn(&Attempt) + Send + Sync>;

@@ -6,6 +6,8 @@
 //! the server may still reject the client certificate (TLS 1.3), or the process behind the open
 //! port may be unresponsive.
 
+#![expect(clippy::result_large_err, reason = "a dial returns once for each connection")]
+
 use crate::cause::Cause;
 use crate::client::{FOREVER, deadline_after};
 use crate::config::{Address, Config, TlsClient};

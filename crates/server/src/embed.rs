@@ -532,7 +532,7 @@ impl Server {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn stopped(&self) -> Error {
-        let Err(e) = self.handle.wait_for(|_| None::<std::convert::Infallible>).await;
+        let Err(e) = self.handle.wait_for(|_| None::<!>).await;
         e
     }
 

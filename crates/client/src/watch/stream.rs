@@ -9,7 +9,6 @@ use crate::methods::Rpc as _;
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -316,7 +315,7 @@ impl Driver {
         }
     }
 
-    async fn checkpoint_periodically(&self) -> Infallible {
+    async fn checkpoint_periodically(&self) -> ! {
         let mut interval = CHECKPOINT_INTERVAL_MIN;
         loop {
             sleep(interval).await;
@@ -330,7 +329,7 @@ impl Driver {
     }
 
     /// Repeats progress requests, because a server ignores them while any watch is catching up.
-    async fn repeat_progress_requests(&self) -> Infallible {
+    async fn repeat_progress_requests(&self) -> ! {
         loop {
             self.shared.progress_requested.notified().await;
 

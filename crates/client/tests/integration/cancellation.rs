@@ -15,7 +15,6 @@ use oxetcd_e2e::temp::TempDir;
 use rustix::process::Signal;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -124,7 +123,7 @@ struct Workload {
 
 impl Workload {
     /// Repeats `round` forever, and counts its repetitions.
-    async fn repeat(&self, worker: &str, mut round: impl AsyncFnMut()) -> Infallible {
+    async fn repeat(&self, worker: &str, mut round: impl AsyncFnMut()) -> ! {
         self.rounds.borrow_mut().insert(worker.to_owned(), 0);
         loop {
             round().await;
@@ -142,7 +141,7 @@ impl Workload {
         }
     }
 
-    async fn contend_for_lock(&self, worker: String, session: &Session) -> Infallible {
+    async fn contend_for_lock(&self, worker: String, session: &Session) -> ! {
         let mutex = Mutex::new(session, "lock");
         let mut dropper = Dropper::default();
         let mut try_dropper = Dropper::default();
@@ -161,7 +160,7 @@ impl Workload {
         .await
     }
 
-    async fn campaign(&self, worker: String, session: &Session) -> Infallible {
+    async fn campaign(&self, worker: String, session: &Session) -> ! {
         let election = Election::new(session, "election");
         let mut dropper = Dropper::default();
         let mut proclaim_dropper = Dropper::default();
@@ -180,7 +179,7 @@ impl Workload {
     }
 
     /// Checks that each version of `log/NAME` arrives once, and that holders do not interleave.
-    async fn check_log(&self, name: &str) -> Infallible {
+    async fn check_log(&self, name: &str) -> ! {
         let request = pb::WatchCreateRequest {
             key: format!("log/{name}").into(),
             start_revision: 1,
@@ -204,7 +203,7 @@ impl Workload {
         .await
     }
 
-    async fn observe(&self) -> Infallible {
+    async fn observe(&self) -> ! {
         let mut observations = Election::observe(&self.client, "election");
         let mut last_revision = 0;
 
@@ -219,7 +218,7 @@ impl Workload {
     }
 
     /// Registers an endpoint with a new session, and checks that it appears and disappears.
-    async fn register(&self) -> Infallible {
+    async fn register(&self) -> ! {
         let naming = Naming::new(&self.client, "service").unwrap();
         let mut updates = naming.watch();
         let mut dropper = Dropper::default();
@@ -251,7 +250,7 @@ impl Workload {
     }
 
     /// Changes two keys in software transactions, and checks that a mirror sees them equal.
-    async fn transact(&self) -> Infallible {
+    async fn transact(&self) -> ! {
         let mut dropper = Dropper::default();
 
         self.repeat("the transactions", async || {
@@ -272,7 +271,7 @@ impl Workload {
     }
 
     /// Checks that the leasing cache never returns a value from before an acknowledged write.
-    async fn cache(&self, leasing: &Leasing) -> Infallible {
+    async fn cache(&self, leasing: &Leasing) -> ! {
         let mut dropper = Dropper::default();
         let mut read_dropper = Dropper::default();
 

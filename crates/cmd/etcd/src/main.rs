@@ -18,7 +18,6 @@ use server::config::{self, Config, Invocation, LoadError, LoadedConfig};
 use server::logging::{self, Level, LogRecord, Settings};
 use server::runtime::{ExitReason, Host, Lifecycle};
 use server::systemd::{Notifier, Startup};
-use std::convert::Infallible;
 use std::ffi::{CString, OsString};
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
@@ -90,7 +89,7 @@ fn run_command() -> ExitCode {
         logging::flush();
     });
     if let Err(e) = failpoint::start() {
-        print(&format!("{e}\n"));
+        let _ = print(&format!("{e}\n"));
         return ExitCode::FAILURE;
     }
 
@@ -326,12 +325,12 @@ fn restart(program: std::io::Result<PathBuf>, process: &Process) -> ExitCode {
 /// Executes `program` with this process's arguments. `Command::exec` would stop ignoring SIGPIPE
 /// first, and a thread that writes to a closed connection at that moment would kill the
 /// process.
-fn exec(program: PathBuf) -> std::io::Result<Infallible> {
+fn exec(program: PathBuf) -> std::io::Result<!> {
     let to_c_string = |text: OsString| CString::new(text.into_vec());
     let program = to_c_string(program.into())?;
     let args: Vec<CString> = std::env::args_os().map(to_c_string).collect::<Result<_, _>>()?;
 
-    Ok(nix::unistd::execv(&program, &args)?)
+    nix::unistd::execv(&program, &args).map_err(Into::into)
 }
 
 /// Logs a panic from any thread and exits, because the server cannot run correctly without that

@@ -51,7 +51,7 @@ fn client_level() -> usize {
         return level;
     }
 
-    let now = jiff::Zoned::now().strftime("%Y/%m/%d %H:%M:%S").to_string();
+    let now = jiff::ZonedDateTime::now().strftime("%Y/%m/%d %H:%M:%S").to_string();
     eprint_line(format!(
         "{now} Invalid value for environment variable 'ETCD_CLIENT_DEBUG'. Using default level: \
          'info'"

@@ -321,7 +321,7 @@ pub fn words(line: &[u8]) -> Result<Vec<OsString>, &'static str> {
 
                 // A shell would read `key="a b"` as one word.
                 let is_unpaired = |quote: &u8| word.iter().filter(|b| *b == quote).count() % 2 == 1;
-                let unpaired = [b'"', b'\''].into_iter().find(is_unpaired);
+                let unpaired = b"\"'".iter().copied().find(is_unpaired);
                 if unpaired == open_quote && unpaired.is_some_and(|quote| word.ends_with(&[quote]))
                 {
                     return Err("a quote begins inside a word; put the whole word in quotes");

@@ -53,7 +53,7 @@ pub async fn fetch(
 /// Parses an HTTP date such as `Sun, 22 Nov 2026 22:14:17 GMT`.
 fn date(text: &str) -> Option<SystemTime> {
     let parsed = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok()?;
-    Some(SystemTime::from(parsed))
+    SystemTime::try_from(parsed).ok()
 }
 
 #[cfg(test)]

@@ -299,8 +299,8 @@ impl Inode {
         let before = std::mem::replace(&mut self.synced, self.current.clone());
         for page in &self.failed_pages {
             let end = ((page + 1) * PAGE).min(self.synced.len());
-            for at in (page * PAGE).min(end)..end {
-                self.synced[at] = before.get(at).copied().unwrap_or(0);
+            for (at, byte) in self.synced[..end].iter_mut().enumerate().skip(page * PAGE) {
+                *byte = before.get(at).copied().unwrap_or(0);
             }
         }
     }

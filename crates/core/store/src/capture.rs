@@ -213,6 +213,7 @@ impl Store {
         let end = capture.ends.last().map_or(0, |(_, end)| *end);
 
         // Draining sizes the result exactly, and keeps the buffers for the next entries.
+        #[expect(clippy::drain_collect)]
         let ends = capture.ends.drain(..).collect();
         let writes = capture.writes.drain(..end).collect();
         capture.ends.shrink_to(KEPT_CAPACITY);

@@ -122,7 +122,7 @@ impl KeyHistory {
         let older = Arc::make_mut(self.older.get_or_insert_default());
         older.bytes += packed::items(group).map(|item| u64::from(item.size)).sum::<u64>();
 
-        let full = std::mem::replace(&mut older.tail, Packed::from_slice(group));
+        let full = std::mem::replace(&mut older.tail, Packed::from(group));
         if !full.is_empty() {
             older.add(full.as_slice().into());
         }

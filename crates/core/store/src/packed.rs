@@ -34,7 +34,7 @@ const SUB_ESCAPE: i64 = 63;
 const ENCODED_LEN_MAX: usize = 1 + 4 * 10 + 5;
 
 /// A buffer of packed revisions. For most keys it fits inline and needs no heap allocation.
-pub type Packed = SmallVec<[u8; 16]>;
+pub type Packed = SmallVec<u8, 16>;
 
 impl Tag {
     fn of(last: &Item, item: &Item) -> Tag {
@@ -67,7 +67,7 @@ pub fn push(bytes: &mut Packed, last: &Item, item: &Item) {
     encode_varint(item.size.into(), &mut rest);
 
     let len = ENCODED_LEN_MAX - rest.len();
-    bytes.extend_from_slice(&buf[..len]);
+    bytes.extend(&buf[..len]);
 }
 
 /// Iterates over the revisions that [`push`] encoded into `bytes`.

@@ -25,7 +25,6 @@ use crate::slow_log::LogRecord;
 use api::wire::DecodeError;
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode};
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -110,7 +109,7 @@ impl<M: MemberApi> Call<M> {
 }
 
 impl<M: MemberApi> Future for Call<M> {
-    type Output = Result<Response<Body>, Infallible>;
+    type Output = Result<Response<Body>, !>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.get_mut().0 {

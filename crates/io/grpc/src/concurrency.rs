@@ -471,10 +471,7 @@ struct Observer<'a, M> {
 
 impl<M: MemberApi> Observer<'_, M> {
     /// Runs until an error occurs. `current` is a read of the oldest key.
-    async fn run(
-        mut self,
-        mut current: pb::RangeResponse,
-    ) -> Result<std::convert::Infallible, Error> {
+    async fn run(mut self, mut current: pb::RangeResponse) -> Result<!, Error> {
         loop {
             let leader = match current.kvs.pop() {
                 Some(kv) => Some((current.header, kv)),

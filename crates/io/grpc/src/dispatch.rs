@@ -23,7 +23,6 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use member::access::Origin;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,7 +85,7 @@ pub(crate) struct ConnectionHandler<M> {
 
 impl<M: MemberApi> hyper::service::Service<Request<Incoming>> for ConnectionHandler<M> {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = Call<M>;
 
     fn call(&self, request: Request<Incoming>) -> Call<M> {

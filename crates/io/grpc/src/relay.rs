@@ -15,7 +15,6 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -178,7 +177,7 @@ impl<R: Relay> Server<R> {
             }
             request.extensions_mut().insert(owner.clone());
             let response = relay.handle(request, is_encrypted);
-            async move { Ok::<_, Infallible>(response.await) }
+            async move { Ok::<_, !>(response.await) }
         });
 
         let connection = self.builder.serve_connection(TokioIo::new(stream), service);

@@ -243,6 +243,7 @@ impl TlsPolicy {
         }
     }
 
+    #[expect(clippy::result_large_err, reason = "it returns once for each connection")]
     async fn admit<S>(
         &self,
         stream: &ServerStream<S>,

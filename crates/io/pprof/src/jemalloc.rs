@@ -1,21 +1,21 @@
 //! The calls into jemalloc, which the `etcd` program uses as its allocator on Linux.
 
-#![expect(unsafe_code, reason = "jemalloc's profiling controls have no safe wrapper")]
+#![expect(unsafe_code, reason = "these controls of jemalloc have no safe wrapper")]
 
 use crate::memory::Memory;
 use rustix::fs::{MemfdFlags, memfd_create};
-use std::ffi::CString;
+use std::ffi::{CString, c_uint};
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
 use std::os::fd::AsRawFd as _;
-use tikv_jemalloc_ctl::{Access as _, AsName as _, epoch, profiling, raw, stats};
+use tikv_jemalloc_ctl::{epoch, profiling, raw, stats};
 
 /// The error message for a jemalloc without profiling support.
 const NOT_BUILT: &str =
     "heap profiling is unavailable: jemalloc was built or started without prof:true";
 
 /// How long a background thread's arena keeps freed memory for reuse before returning it to the OS.
-const DIRTY_DECAY_MS: usize = 5_000;
+const DIRTY_DECAY_MS: isize = 5_000;
 
 /// Starts sampling allocations. The overhead is low.
 ///
@@ -76,9 +76,16 @@ pub fn memory() -> Option<Memory> {
 
 /// Moves the calling thread to a new arena that returns freed memory to the OS slowly.
 pub fn create_thread_arena() -> tikv_jemalloc_ctl::Result<()> {
-    let arena: u32 = "arenas.create\0".name().read()?;
-    format!("arena.{arena}.dirty_decay_ms\0").name().write(DIRTY_DECAY_MS)?;
-    "thread.arena\0".name().write(arena)
+    // SAFETY: `arenas.create` returns an `unsigned` if no extent hooks are passed.
+    let arena: c_uint = unsafe { raw::read(b"arenas.create\0") }?;
+    // SAFETY: `arena.<i>.dirty_decay_ms` has type `ssize_t`.
+    unsafe { raw::write(decay_key(arena).as_bytes(), DIRTY_DECAY_MS) }?;
+    // SAFETY: `thread.arena` has type `unsigned`.
+    unsafe { raw::write(b"thread.arena\0", arena) }
+}
+
+fn decay_key(arena: c_uint) -> String {
+    format!("arena.{arena}.dirty_decay_ms\0")
 }
 
 #[cfg(test)]
@@ -87,9 +94,10 @@ mod tests {
 
     #[test]
     fn background_arena_has_its_own_decay_time() {
-        let decay_ms = || -> usize {
-            let arena: u32 = "thread.arena\0".name().read().unwrap();
-            format!("arena.{arena}.dirty_decay_ms\0").name().read().unwrap()
+        let decay_ms = || -> isize {
+            // SAFETY: the types are those in `create_thread_arena`.
+            unsafe { raw::read(decay_key(raw::read(b"thread.arena\0").unwrap()).as_bytes()) }
+                .unwrap()
         };
         let background = std::thread::spawn(move || create_thread_arena().map(|()| decay_ms()));
 

@@ -17,7 +17,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,7 +71,7 @@ impl StartupServer {
                 _ if server.has_data => error(StatusCode::SERVICE_UNAVAILABLE, NOT_RUNNING),
                 _ => error(StatusCode::SERVICE_UNAVAILABLE, NO_DATA),
             };
-            std::future::ready(Ok::<_, Infallible>(response))
+            std::future::ready(Ok::<_, !>(response))
         });
 
         let exchange = async {

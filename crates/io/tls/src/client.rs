@@ -86,6 +86,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns Go's message, the kind of failure and the server's certificate.
+    #[expect(clippy::result_large_err, reason = "the stream is larger than the error")]
     pub async fn handshake<S>(
         &self,
         host: &str,

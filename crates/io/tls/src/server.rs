@@ -128,6 +128,7 @@ impl Server {
     ///
     /// # Errors
     /// Fails if the handshake does not complete. For TLS errors, the client has been sent an alert.
+    #[expect(clippy::result_large_err, reason = "the stream is larger than the error")]
     pub async fn handshake<S>(
         &self,
         stream: S,

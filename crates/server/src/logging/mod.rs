@@ -415,13 +415,13 @@ fn is_writer() -> bool {
     std::thread::current().name() == Some(WRITER_THREAD)
 }
 
-/// Returns the local time. Unlike `Zoned::now`, it reads the time zone files only once.
-pub fn now() -> jiff::Zoned {
+/// Returns the local time. Unlike `ZonedDateTime::now`, it reads the time zone files only once.
+pub fn now() -> jiff::ZonedDateTime {
     static ZONE: LazyLock<TimeZone> = LazyLock::new(TimeZone::system);
-    jiff::Timestamp::now().to_zoned(ZONE.clone())
+    jiff::Timestamp::now().to_zoned_datetime(ZONE.clone())
 }
 
-pub fn timestamp(now: &jiff::Zoned) -> String {
+pub fn timestamp(now: &jiff::ZonedDateTime) -> String {
     let is_utc = now.offset() == jiff::tz::Offset::UTC;
     let format = if is_utc { "%Y-%m-%dT%H:%M:%S%.6fZ" } else { "%Y-%m-%dT%H:%M:%S%.6f%z" };
     now.strftime(format).to_string()

@@ -7,7 +7,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use gocompat::format_os_error;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp, Zoned, civil};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime, civil};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -165,7 +165,7 @@ impl RotatingFile {
     /// Fails if the file cannot be renamed or created.
     pub fn rotate(&mut self) -> io::Result<()> {
         let mode = self.file.metadata()?.mode() & 0o777;
-        let backup = backup_name(&self.path, &self.rotation, &Zoned::now());
+        let backup = backup_name(&self.path, &self.rotation, &ZonedDateTime::now());
 
         match fs::rename(&self.path, backup) {
             // The file or its directory was deleted. Create them again, as lumberjack does.
@@ -215,12 +215,13 @@ fn affixes(path: &Path) -> (String, String) {
 
 /// Returns an unused name for a rotated file. The timestamp is advanced if two rotations happen
 /// within a millisecond.
-fn backup_name(path: &Path, rotation: &Rotation, now: &Zoned) -> PathBuf {
+fn backup_name(path: &Path, rotation: &Rotation, now: &ZonedDateTime) -> PathBuf {
     let (prefix, suffix) = affixes(path);
     let zone = if rotation.local_time { now.time_zone().clone() } else { TimeZone::UTC };
     let candidate = |offset_ms: i64| {
         let timestamp = now.timestamp() + SignedDuration::from_millis(offset_ms);
-        let time = timestamp.to_zoned(zone.clone()).strftime(BACKUP_TIME_FORMAT).to_string();
+        let time =
+            timestamp.to_zoned_datetime(zone.clone()).strftime(BACKUP_TIME_FORMAT).to_string();
         path.with_file_name(format!("{prefix}{time}{suffix}"))
     };
 
@@ -324,7 +325,7 @@ impl BackupCleaner {
         let days = i64::try_from(self.rotation.max_days).unwrap_or(i64::MAX);
         let max_age = SignedDuration::from_hours(days.saturating_mul(24).min(1 << 40));
 
-        let Ok(rotated_at) = backup.rotated_at.to_zoned(zone) else { return false };
+        let Ok(rotated_at) = backup.rotated_at.to_zoned_datetime(zone) else { return false };
         now.duration_since(rotated_at.timestamp()) > max_age
     }
 }

@@ -12,7 +12,6 @@ use crate::workloads::watch::framed;
 use api::pb::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use prost::Message;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
@@ -192,7 +191,7 @@ async fn watch(
     resource: Resource,
     apiserver: usize,
     trigger: &Notify,
-) -> Result<Infallible, Failure> {
+) -> Result<!, Failure> {
     let pb::RangeRequest { key, range_end, .. } = resource.range();
     let mut call = conn.stream(Rpc::WatchRequiringLeader).await?;
     let start_revision =

@@ -413,8 +413,12 @@ async fn tls_collector(ca: &TestCa) -> Collector {
     roots.add(CertificateDer::from_pem_file(ca.file()).unwrap()).unwrap();
 
     let chain = vec![CertificateDer::from_pem_file(&pair.cert).unwrap()];
-    let mut config = rustls::ServerConfig::builder()
-        .with_client_cert_verifier(WebPkiClientVerifier::builder(roots.into()).build().unwrap())
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+    let mut config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_client_cert_verifier(verifier.build().unwrap())
         .with_single_cert(chain, PrivateKeyDer::from_pem_file(&pair.key).unwrap())
         .unwrap();
     config.alpn_protocols = vec![b"h2".to_vec()];

@@ -104,12 +104,12 @@ fn from_hex(digits: &[u8]) -> Result<Vec<u8>, Exit> {
     if !digits.len().is_multiple_of(2) {
         return Err(Exit::error("encoding/hex: odd length hex string"));
     }
-    let decode_pair = |pair: &[u8]| {
+    let decode_pair = |pair: &[u8; 2]| {
         let high = digit(pair[0])?;
         let low = digit(pair[1])?;
         Ok(high << 4 | low)
     };
-    digits.chunks_exact(2).map(decode_pair).collect()
+    digits.as_chunks::<2>().0.iter().map(decode_pair).collect()
 }
 
 pub fn inspect(call: &mut Call) -> Result<(), Exit> {

@@ -17,7 +17,7 @@ use cli::{Exit, eprint_line};
 
 /// Writes a line to standard error in the format of Go's `log` package.
 fn log(text: impl std::fmt::Display) {
-    eprint_line(format!("{} {text}", jiff::Zoned::now().strftime("%Y/%m/%d %H:%M:%S")));
+    eprint_line(format!("{} {text}", jiff::ZonedDateTime::now().strftime("%Y/%m/%d %H:%M:%S")));
 }
 
 /// Logs `text` and returns exit code 1, like Go's `log.Fatal`.

@@ -175,7 +175,7 @@ impl Page {
         };
 
         let id_bytes = self.bytes.get(ids_offset..).unwrap_or_default();
-        let pages = id_bytes.chunks_exact(8).filter_map(|id| read_u64(id, 0));
+        let pages = id_bytes.as_chunks::<8>().0.iter().filter_map(|id| read_u64(id, 0));
         (count, pages.take(usize::try_from(count).unwrap_or(usize::MAX)))
     }
 }

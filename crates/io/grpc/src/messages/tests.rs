@@ -3,7 +3,6 @@
 use super::*;
 use http_body::Frame;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use tonic::Code;
 
 const LIMIT: usize = 20;
@@ -13,12 +12,12 @@ pub(crate) struct FrameBody(pub VecDeque<Bytes>);
 
 impl Body for FrameBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         Poll::Ready(self.0.pop_front().map(|bytes| Ok(Frame::data(bytes))))
     }
 }

@@ -243,7 +243,7 @@ mod tests {
 
     #[tokio::test]
     async fn unterminated_value_hits_memory_limit() {
-        for byte in [b'[', b' '] {
+        for byte in *b"[ " {
             let err = read_all(&[byte; 5000], 100, 1000).await.unwrap_err();
             assert!(err.message().contains("needs more than 1000 bytes of memory"), "{err}");
         }

@@ -98,7 +98,7 @@ impl Scheduler {
         let spend = |until: u64| (until.max(now.saturating_sub(window)) + cost).min(now + window);
         let (Ok(before) | Err(before)) =
             self.spent_until
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |until| Some(spend(until)));
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |until| Some(spend(until)));
 
         let has_used_share = spend(before) > now;
         has_used_share && now < self.busy_until.load(Ordering::Relaxed)
