@@ -82,6 +82,28 @@ fn dispute_does_not_outlive_the_data_that_it_was_about() {
     }
 }
 
+/// The cluster uses a term again, of which the side files of the Go members know another start.
+#[test]
+fn members_return_from_go_after_all_were_rolled_back() {
+    use driver::procedure::Implementation::{Go, Oxetcd};
+    use driver::procedure::{ALL, CopiedFirst, Files, Procedure, Step::*};
+
+    let while_down = |steps| [ALL.map(Stop), steps, ALL.map(Start), [Write; 3]].concat();
+    let steps = [
+        vec![Write],
+        while_down(ALL.map(|m| Copy(m, CopiedFirst::WalSegments))),
+        while_down([Switch(0, Go), Switch(1, Oxetcd), Switch(2, Go)]),
+        while_down(ALL.map(|m| PutBack(m, Files::SnapAndWal))),
+        while_down(ALL.map(|m| Switch(m, Oxetcd))),
+    ];
+
+    let procedure = Procedure { steps: steps.concat(), is_sound: true };
+    for seed in 0..4 {
+        let result = sim::disaster::run_script(seed, &procedure, seed % 2 == 0);
+        result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+}
+
 #[test]
 fn hostile_tenant_harms_only_itself() {
     for seed in 0..2 {

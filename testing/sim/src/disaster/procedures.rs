@@ -4,7 +4,8 @@
 //! member reports that or has the files of two clusters.
 //!
 //! Go etcd is imitated by its effect on the files: while a member "runs Go", its side files do not
-//! change, and the last commit of its database is not its own.
+//! change unless the operator replaces them, and the last commit of its database is not its own.
+//! Go etcd cannot tell histories apart, so they may mix once such a member has met another one.
 
 use super::Report;
 use super::episodes::{NEVER, NO_RECOVERY};
@@ -47,17 +48,24 @@ fn remove_files(disk: &SimDisk, is_unwanted: impl Fn(&Path) -> bool) {
     }
 }
 
-/// Replaces `files` on `disk` with those in `source`.
-fn replace_files(disk: &SimDisk, source: &FileSet, files: Files) {
-    let is_replaced =
-        |path: &Path| files.paths().iter().any(|part| path.starts_with(layout().data.join(part)));
-    if files != Files::Overlay {
-        remove_files(disk, is_replaced);
-    }
+fn is_among(files: Files, path: &Path) -> bool {
+    files.paths().iter().any(|part| path.starts_with(layout().data.join(part)))
+}
 
-    let mut source = source.clone();
-    source.retain(|path, _| is_replaced(path));
-    write_files(disk, &source);
+impl Saved {
+    /// Replaces `files` on the machine's `disk` with those in `source`.
+    fn replace_files(&mut self, disk: &SimDisk, mut source: FileSet, files: Files) {
+        let is_removed = |path: &Path| files != Files::Overlay && is_among(files, path);
+        source.retain(|path, _| is_among(files, path));
+
+        remove_files(disk, is_removed);
+        write_files(disk, &source);
+
+        if let Some(side_files) = &mut self.side_files {
+            side_files.retain(|path, _| !is_removed(path));
+            side_files.extend(source.into_iter().filter(|(path, _)| is_side_file(path)));
+        }
+    }
 }
 
 fn is_side_file(path: &Path) -> bool {
@@ -222,16 +230,22 @@ impl World {
 
     fn take_step(&mut self, step: Step, saved: &mut [Saved; 3]) -> Result<(), String> {
         match step {
-            Step::Write => self.run_for(4000)?,
+            Step::Write => {
+                self.run_for(4000)?;
+                self.may_mix_histories |= self.has_go_met_other_history(saved);
+            }
             Step::Stop(m) => self.stop_gracefully(m),
             Step::Kill(m) => self.stop(m, Crash::Keep, NEVER),
             Step::Start(m) => self.start_within(m, 500),
 
             Step::Copy(m, first) => saved[m].copy = self.copy_directory(m, first)?,
-            Step::PutBack(m, files) => replace_files(&self.machines[m].disk, &saved[m].copy, files),
+            Step::PutBack(m, files) => {
+                let copy = saved[m].copy.clone();
+                saved[m].replace_files(&self.machines[m].disk, copy, files);
+            }
             Step::CopyDatabase { from, to } => {
                 let source = read_files(&self.machines[from].disk, |_| true);
-                replace_files(&self.machines[to].disk, &source, Files::Database);
+                saved[to].replace_files(&self.machines[to].disk, source, Files::Database);
             }
             Step::RemoveSnap(m) => {
                 remove_files(&self.machines[m].disk, |path| path.starts_with(layout().snap));
@@ -239,7 +253,7 @@ impl World {
             Step::Wipe(m) => self.wipe(m),
 
             Step::Save => self.take_backup(),
-            Step::Restore(m, _, files) => self.restore_files(m, files),
+            Step::Restore(m, _, files) => self.restore_files(m, files, &mut saved[m]),
             Step::Force(m) => {
                 self.cancel_calls();
                 self.force_new_cluster(m);
@@ -248,6 +262,12 @@ impl World {
             Step::Switch(m, server) => self.switch(m, server, &mut saved[m]),
         }
         Ok(())
+    }
+
+    fn has_go_met_other_history(&self, saved: &[Saved; 3]) -> bool {
+        let on_go = ALL.into_iter().filter(|m| saved[*m].side_files.is_some());
+        let mut processes = on_go.filter_map(|m| self.machines[m].process());
+        processes.any(|process| process.member.stats().foreign_peers > 0)
     }
 
     fn stop_gracefully(&mut self, m: usize) {
@@ -274,13 +294,13 @@ impl World {
         Ok(copy)
     }
 
-    fn restore_files(&mut self, m: usize, files: Files) {
+    fn restore_files(&mut self, m: usize, files: Files, saved: &mut Saved) {
         let original = self.machines[m].disk.fork();
         let backup = self.backup.clone().expect("a snapshot was saved");
         self.restore(m, &backup, &machine::initial_cluster(m, MACHINES));
 
         let restored = std::mem::replace(&mut self.machines[m].disk, original);
-        replace_files(&self.machines[m].disk, &read_files(&restored, |_| true), files);
+        saved.replace_files(&self.machines[m].disk, read_files(&restored, |_| true), files);
     }
 
     fn switch(&mut self, m: usize, server: Implementation, saved: &mut Saved) {
