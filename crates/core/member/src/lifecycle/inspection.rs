@@ -75,11 +75,11 @@ pub(super) fn inspect(boot: &BootConfig, quarantine: Option<Restart>) -> Result<
         true => replay_digest(boot, &mut files.store, &replay.entries, index),
         false => Ok(None),
     };
-    let quarantine = match quarantine.filter(|_| fit == Fit::Plausible) {
-        Some(marker) => {
+    let quarantine = match quarantine {
+        Some(marker) if fit == Fit::Plausible => {
             marker.describes(&DataFiles { applied, ..data }, digest_at)?.then_some(marker)
         }
-        None => None,
+        _ => None,
     };
     let doubt = match quarantine.as_ref().map(|marker| &marker.cause) {
         Some(RestartCause::Damaged) if failpoint::mutant!("readErrorIsPermanent") => {
@@ -246,7 +246,7 @@ impl EtcdFiles {
     }
 }
 
-/// Returns the state digest that replaying `entries` on `store` yields at `index`, if they reach it.
+/// Returns the digest that replaying `entries` on `store` yields at `index`, if they reach it.
 fn replay_digest(
     boot: &BootConfig,
     store: &mut Option<Store>,

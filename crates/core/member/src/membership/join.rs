@@ -362,9 +362,12 @@ impl Joiner {
         }
     }
 
-    /// Returns why the machine must stay out of the cluster `view`, unless that is provably its own.
+    /// Returns why the machine must stay out of the cluster `view`, unless it is provably its own.
     fn check_affiliation(&self, view: &ClusterView, peers: &PeerStates) -> Option<Obstacle> {
-        let is_member = |(_, state): &(&String, &PeerState)| matches!(state, PeerState::Running(other) if other.cluster_id == view.cluster_id);
+        let is_member = |(_, state): &(&String, &PeerState)| match state {
+            PeerState::Running(other) => other.cluster_id == view.cluster_id,
+            _ => false,
+        };
         let (url, _) = peers.iter().find(is_member)?;
 
         let is_foreign = !self.belongs_to(view, peers);

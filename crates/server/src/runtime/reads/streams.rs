@@ -2,8 +2,8 @@
 //!
 //! All are pulled by the transport: a bounded step runs on a reader thread only when the client
 //! can accept its result. While the client is not reading, a stream uses no thread and holds no
-//! [`Applied`]. A RangeStream then pins nothing, and [`crate::runtime::state::db_snapshot`] bounds the pages that a
-//! Snapshot stream pins.
+//! [`Applied`]. A RangeStream then pins nothing, and [`crate::runtime::state::db_snapshot`] bounds
+//! the pages that a Snapshot stream pins.
 //!
 //! Every step of a streaming RPC checks the caller's current permissions, so revoking them ends the
 //! stream.
