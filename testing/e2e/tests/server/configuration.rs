@@ -218,6 +218,17 @@ fn startup_error(
     )
 }
 
+/// Shortens the Go struct field that `message` names to its last part. The rest depends on the
+/// version of Go, and the reference may be built with a newer one than etcd's release.
+fn without_struct_path(message: &str) -> String {
+    let Some((before, after)) = message.split_once("Go struct field ") else {
+        return message.to_owned();
+    };
+    let (path, kind) = after.split_once(" of type ").unwrap_or((after, ""));
+
+    format!("{before} {} {kind}", path.rsplit('.').next().unwrap_or(path))
+}
+
 /// Configuration errors have exactly Go etcd's messages and exit codes. The expected values are
 /// also checked against Go etcd if it is available.
 #[test]
@@ -427,7 +438,12 @@ fn config_errors_match_go() {
     for program in &programs {
         let mut expect =
             |description: &str, actual: (Option<i32>, String), code: i32, expected: &str| {
-                if actual != (Some(code), expected.to_owned()) {
+                let (actual_code, message) = &actual;
+                let is_go = *program != oxetcd_binary();
+                let matches = message == expected
+                    || (is_go && without_struct_path(message) == without_struct_path(expected));
+
+                if *actual_code != Some(code) || !matches {
                     mismatches.push(format!(
                         "{} {description}\n  actual   {actual:?}\n  expected {:?}",
                         program.display(),
