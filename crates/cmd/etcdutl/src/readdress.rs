@@ -34,7 +34,7 @@ pub const COMMAND: Command = Command {
 };
 
 const DAMAGE_HINT: &str = "If this member's files are damaged, move the other members first, and then \
-                           replace this one with etcdctl member replace.";
+                           run: etcdctl member replace NAME --peer-urls=URL";
 
 fn run(call: &mut Call) -> Result<(), Exit> {
     let data_dir = Path::new(call.parsed.text("data-dir"));

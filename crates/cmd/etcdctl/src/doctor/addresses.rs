@@ -54,7 +54,7 @@ fn update_needed((member, relocation): (&Member, &Relocation)) -> Finding {
             format!("its move to {urls} is pending, so the member list still has {stored}");
         let remedy = format!(
             "start it with --initial-advertise-peer-urls={}. If another member is listed there, \
-             first give that one an unused URL with etcdctl member update",
+             first update that one to an unused URL",
             shell_quoted(&urls)
         );
         return member.finding(Warning, "address", problem, remedy);
