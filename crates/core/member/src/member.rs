@@ -5,9 +5,9 @@
 //! [`Member`] itself only coordinates: each queue and timer belongs to one of its components.
 //! Invariants:
 //!
-//! * Entries are applied only when committed **and** locally durable, so consistent index ≤ last
-//!   WAL index.
-//! * No reply or watch event is sent before its entry is durable.
+//! * An entry is applied once it is committed, so no reply or watch event is sent before a quorum
+//!   has made it durable. A conf change, and any entry on a replica, also waits for the local WAL.
+//! * No file records an entry before the local WAL has it, so consistent index ≤ last WAL index.
 //! * At most one backend flush runs at a time. The flush precedes the `.snap` file, which precedes
 //!   the release of WAL segments.
 //! * Only the leader proposes to revoke an expired lease, and only into its own log. Apply does not

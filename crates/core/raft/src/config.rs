@@ -79,6 +79,9 @@ pub struct Config {
     /// Whether a follower leaves an append unanswered if it only raises the commit index. The
     /// response would repeat an acknowledgment, and cost both nodes a wakeup for each write.
     pub skip_repeated_acks: bool,
+    /// Whether a leader that was elected by a transfer pipelines entries to its predecessor at
+    /// once. Both have the same log, and a predecessor whose disk hangs cannot answer a probe.
+    pub trust_transfers: bool,
     /// Whether to append a conf change without checking it, even if an earlier one is not yet
     /// applied.
     pub disable_conf_change_validation: bool,
@@ -109,6 +112,7 @@ impl Default for Config {
             fence_proposals: false,
             batch_appends: false,
             skip_repeated_acks: false,
+            trust_transfers: false,
             disable_conf_change_validation: false,
             log_level: None,
         }

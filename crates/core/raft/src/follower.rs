@@ -43,6 +43,9 @@ impl Raft {
                 );
                 // Skip PreVote, because the leader itself requested this election.
                 self.maybe_campaign(Campaign::Transfer);
+                if self.role == Role::Candidate && self.config.trust_transfers {
+                    self.transferor = m.from;
+                }
             }
             T::MsgReadIndexResp if self.can_confirm_leader() => {
                 let request_ctx = m.entries.into_iter().next().map(|e| e.data).unwrap_or_default();

@@ -24,8 +24,8 @@
 //!   is durable.
 //! * A leader commits by counting replicas only for entries of its own term (Raft paper, section
 //!   5.4.2). Committed entries never change.
-//! * With asynchronous storage writes, an entry is applied only when it is committed **and**
-//!   locally durable.
+//! * With asynchronous storage writes, an entry is applied only when it is committed and locally
+//!   durable, unless the node [applies ahead](RawNode::set_applies_ahead).
 //! * A storage response from an older term does not mark entries as durable, because they may have
 //!   been replaced.
 //! * Invariants are asserted, but no message can violate one: [`RawNode::step`] rejects or ignores
@@ -39,6 +39,7 @@
 //! * Even a sole voter delays reads until its first commit of the term, and a removed leader never
 //!   counts as the sole voter.
 //! * A voter counts toward the quorum for its own reads, which saves a round trip.
+//! * A leader can [skip probing](Config::trust_transfers) the node that handed over to it.
 //! * Followers that are [disconnected](RawNode::report_disconnected) from the leader campaign
 //!   early.
 //! * Peer messages that make etcd-io/raft panic are rejected: a commit index beyond the log, a

@@ -4,16 +4,27 @@
 //! ```text
 //!  first ── storage ── unstable ── last       applied ≤ applying ≤ committed ≤ last
 //! ```
-//! Committed entries never change. With asynchronous storage writes, an entry is applied only when
-//! it is committed **and** locally durable. The total size of the entries being applied exceeds its
-//! limit by at most one entry.
+//! Committed entries never change. An entry is applied once it is committed and the [`Appliable`]
+//! rule admits it. The total size of the entries being applied exceeds its limit by at most one
+//! entry.
 
 use crate::MemoryStorage;
 use crate::logging::{LogBuffer, emit};
 use crate::unstable::Unstable;
-use api::raft::{Entry, Snapshot};
+use api::raft::{Entry, EntryKind, Snapshot};
 use api::{LogIndex, Term};
 use std::collections::VecDeque;
+
+/// The committed entries that may be applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Appliable {
+    /// All of them, because the application stores a `Ready` before it applies it.
+    All,
+    /// Those before the first conf change that is not locally durable.
+    UntilUnstableConfChange,
+    /// Those that are locally durable.
+    Stable,
+}
 
 /// A batch of entries that the application is applying.
 #[derive(Clone, Debug)]
@@ -335,34 +346,54 @@ impl Log {
         }
     }
 
-    /// Returns the highest index that may be applied. `durable_only` excludes unstable entries.
-    fn max_appliable_index(&self, durable_only: bool) -> LogIndex {
-        match durable_only {
-            true => self.committed.min(self.unstable.offset - 1),
-            false => self.committed,
+    /// Returns the index up to which the durable log equals this one, or `None` while a raft
+    /// snapshot waits to replace it.
+    pub fn stable_index(&self) -> Option<LogIndex> {
+        self.unstable.snapshot().is_none().then(|| self.unstable.offset - 1)
+    }
+
+    /// Returns the highest index that may be applied, but no more than `limit`.
+    fn max_appliable_index(&self, appliable: Appliable, limit: LogIndex) -> LogIndex {
+        let high = self.committed.min(limit);
+        let offset = self.unstable.offset;
+
+        match appliable {
+            Appliable::All => high,
+            Appliable::Stable => high.min(offset - 1),
+            Appliable::UntilUnstableConfChange => {
+                let unstable = self.unstable.iter_from(offset.max(self.applying + 1));
+                let mut candidates = unstable.take_while(|entry| entry.index <= high);
+                let change = candidates.find(|entry| entry.kind != EntryKind::Normal);
+                change.map_or(high, |entry| entry.index - 1)
+            }
         }
     }
 
-    pub fn has_committed(&self, durable_only: bool) -> bool {
+    pub fn has_committed(&self, appliable: Appliable) -> bool {
         // A pending raft snapshot is applied when it is stored, which must happen before any later
         // entry is applied.
+        let mut awaits_snapshot = self.unstable.snapshot().is_some();
+        if failpoint::mutant!("applyAcrossSnapshot") {
+            awaits_snapshot = false;
+        }
+
         !self.apply_paused
-            && self.unstable.snapshot().is_none()
-            && self.applying < self.max_appliable_index(durable_only)
+            && !awaits_snapshot
+            && self.applying < self.max_appliable_index(appliable, self.applying + 1)
     }
 
     /// Returns the next committed entries, up to the size limit, and marks them as being applied.
-    pub fn take_committed(&mut self, durable_only: bool) -> Vec<Entry> {
+    pub fn take_committed(&mut self, appliable: Appliable) -> Vec<Entry> {
         let Log { applied, applying, committed, .. } = *self;
         assert!(applied <= applying, "entry {applied} was applied before it was handed out");
         assert!(applying <= committed, "entry {applying} is being applied but is not committed");
         assert!(committed <= self.last_index(), "committed entry {committed} is not in the log");
 
-        if !self.has_committed(durable_only) {
+        if !self.has_committed(appliable) {
             return Vec::new();
         }
 
-        let high = self.max_appliable_index(durable_only);
+        let high = self.max_appliable_index(appliable, committed);
         let budget = self.applying_bytes_max - self.applying_bytes;
         let (entries, bytes) =
             self.entries_and_size(self.applying + 1, high + 1, budget).unwrap_or_default();

@@ -36,6 +36,8 @@ pub enum ProgressState {
 pub struct Progress {
     /// Highest index up to which the follower's durable log is known to match the leader's.
     pub match_index: LogIndex,
+    /// Index up to which the logs were assumed to match by [`Progress::skip_probe`], or 0.
+    pub assumed_match: LogIndex,
     /// Index of the next entry to send.
     pub next: LogIndex,
     /// Highest commit index sent to the follower.
@@ -60,6 +62,7 @@ impl Progress {
     pub fn new(next: LogIndex, inflights: Inflights, is_learner: bool) -> Progress {
         Progress {
             match_index: LogIndex(0),
+            assumed_match: LogIndex(0),
             next,
             sent_commit: LogIndex(0),
             state: ProgressState::Probe,
@@ -74,6 +77,7 @@ impl Progress {
     fn reset_state(&mut self, state: ProgressState) {
         self.paused = false;
         self.pending_snapshot = LogIndex(0);
+        self.assumed_match = LogIndex(0);
         self.state = state;
         self.inflights.reset();
     }
@@ -81,13 +85,20 @@ impl Progress {
     /// Switches to the `Probe` state. If a raft snapshot was sent, assumes that it arrived and
     /// probes after its index.
     pub fn become_probe(&mut self) {
-        let sent_snapshot = match self.state {
+        let likely_match = match self.state {
             ProgressState::Snapshot => self.pending_snapshot,
-            ProgressState::Probe | ProgressState::Replicate => LogIndex(0),
+            ProgressState::Probe | ProgressState::Replicate => self.assumed_match,
         };
 
         self.reset_state(ProgressState::Probe);
-        self.rewind_to(sent_snapshot.max(self.match_index) + 1);
+        self.rewind_to(likely_match.max(self.match_index) + 1);
+    }
+
+    /// Switches to the `Replicate` state on the assumption that the follower has the entries before
+    /// `next`. If it rejects an append, probing starts there.
+    pub fn skip_probe(&mut self) {
+        self.reset_state(ProgressState::Replicate);
+        self.assumed_match = self.next - 1;
     }
 
     /// Switches to the `Replicate` state, starting after `match_index`.

@@ -21,6 +21,7 @@ use crate::config::{
     BasicStatus, Config, Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready, Role, SoftState,
     StartError,
 };
+use crate::log::Appliable;
 use crate::logging::LogLine;
 use crate::progress::Progress;
 use crate::state::Raft;
@@ -40,6 +41,8 @@ pub struct RawNode {
     hard_state: HardState,
     /// Self-addressed messages to process in [`RawNode::advance`].
     on_advance: Vec<Message>,
+    /// See [`RawNode::set_applies_ahead`].
+    applies_ahead: bool,
 }
 
 impl RawNode {
@@ -57,7 +60,7 @@ impl RawNode {
         // persist the raised index.
         let hard_state = if stored.is_empty() { raft.hard_state() } else { stored };
 
-        Ok(RawNode { raft, soft_state, hard_state, on_advance: Vec::new() })
+        Ok(RawNode { raft, soft_state, hard_state, on_advance: Vec::new(), applies_ahead: false })
     }
 
     /// Advances the logical clock by one tick.
@@ -226,15 +229,30 @@ impl RawNode {
         self.raft.step_external(message)
     }
 
-    fn applies_only_durable_entries(&self) -> bool {
-        self.raft.config.async_storage_writes
+    /// Sets whether committed entries are applied before they are locally durable, which is off at
+    /// first. It matters only with asynchronous storage writes.
+    ///
+    /// The application must then persist no effect of an entry before the append that carries it
+    /// has completed. A conf change still waits, because a node that forgot it in a crash could
+    /// campaign in an older configuration than the one in which it has acted.
+    pub fn set_applies_ahead(&mut self, applies_ahead: bool) {
+        self.applies_ahead = applies_ahead;
+    }
+
+    fn appliable(&self) -> Appliable {
+        match (self.raft.config.async_storage_writes, self.applies_ahead) {
+            (false, _) => Appliable::All,
+            (true, true) if failpoint::mutant!("confChangeBeforeDurable") => Appliable::All,
+            (true, true) => Appliable::UntilUnstableConfChange,
+            (true, false) => Appliable::Stable,
+        }
     }
 
     /// Returns whether `ready` would return any work.
     pub fn has_ready(&self) -> bool {
         let raft = &self.raft;
         raft.log.unstable.has_next_entries()
-            || raft.log.has_committed(self.applies_only_durable_entries())
+            || raft.log.has_committed(self.appliable())
             || !raft.messages.is_empty()
             || !raft.messages_after_append.is_empty()
             || !raft.read_states.is_empty()
@@ -285,15 +303,11 @@ impl RawNode {
             self.hard_state.term != before.term || self.hard_state.vote != before.vote;
         ready.must_sync = term_or_vote_changed || !ready.entries.is_empty();
 
-        let mut durable_only = self.applies_only_durable_entries();
-        if failpoint::mutant!("applyBeforeDurable") {
-            durable_only = false;
-        }
-        ready.committed_entries = self.raft.log.take_committed(durable_only);
+        ready.committed_entries = self.raft.log.take_committed(self.appliable());
         self.raft.log.unstable.accept_in_progress();
 
         let after_append = std::mem::take(&mut self.raft.messages_after_append);
-        if self.applies_only_durable_entries() {
+        if self.raft.config.async_storage_writes {
             self.emit_storage_messages(&mut ready, after_append);
         } else {
             self.keep_for_advance(&mut ready, after_append);
@@ -445,6 +459,12 @@ impl RawNode {
     /// must not append entries.
     pub fn storage_mut(&mut self) -> &mut MemoryStorage {
         &mut self.raft.log.storage
+    }
+
+    /// Returns the index up to which the log is durable, or `None` while a raft snapshot waits to
+    /// be stored. [`RawNode::storage`] may go on after it, with entries that have been replaced.
+    pub fn stable_index(&self) -> Option<LogIndex> {
+        self.raft.log.stable_index()
     }
 
     /// Returns the index of the last entry, including unstable entries.

@@ -39,7 +39,12 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "failoverUnordered",
         "disconnected followers grant each other's pre-votes, and split the vote",
     ),
-    ("applyBeforeDurable", "entries are applied before they are durable in the local WAL"),
+    ("flushBeforeDurable", "the backend gets entries that are not durable in the local WAL"),
+    ("flushChecksIndexOnly", "a flush takes a replaced entry in the WAL for the applied one"),
+    ("sideFileBeforeDurable", "a side file describes entries that are not durable in the WAL"),
+    ("confChangeBeforeDurable", "a conf change is applied before it is durable in the local WAL"),
+    ("replicaAppliesAhead", "a replica serves entries that it can lose in a crash"),
+    ("applyAcrossSnapshot", "entries are applied before the raft snapshot that precedes them"),
     ("logSyncSkipped", "the WAL is not synced"),
     (
         "syncBeforeSnapshotSkipped",

@@ -158,6 +158,8 @@ pub struct Report {
     /// Number of crashes while committed entries were not yet applied.
     pub crashes_before_apply: u64,
     pub crashes_before_sync: u64,
+    /// Number of entries that were applied before they were durable in the member's own WAL.
+    pub applied_ahead: u64,
     pub crashes_in_compaction: u64,
     /// Steps that ended while an apply job was running or an entry was partially applied.
     pub steps_during_apply: u64,
@@ -380,6 +382,7 @@ impl Report {
             ("crashes", self.crashes),
             ("crashes, with unapplied entries", self.crashes_before_apply),
             ("crashes, before the WAL was synced", self.crashes_before_sync),
+            ("entries applied ahead of the WAL", self.applied_ahead),
             ("crashes, while compacting", self.crashes_in_compaction),
             ("power losses in which every member lost unsynced entries", self.lossy_blackouts),
             ("WAL syncs delayed by a slow disk", self.slow_syncs),

@@ -693,7 +693,10 @@ impl World {
         }
 
         for task in std::mem::take(&mut process.queued_wal_tasks) {
-            let syncs = matches!(task, WalTask::SyncAll);
+            let syncs = matches!(
+                task,
+                WalTask::SyncAll | WalTask::Provenance(_) | WalTask::RevisionAges(_)
+            );
             node.shadow.record(&task);
             if let Err(e) = process.wal.execute(task) {
                 return self.on_fatal_error(id, &e);
@@ -947,6 +950,8 @@ impl World {
     }
 
     fn begin_flush(&mut self, id: u64, job: Box<member::FlushJob>) -> Result<(), String> {
+        self.check_flush(id, job.index().0)?;
+
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;

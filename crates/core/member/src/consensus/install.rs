@@ -179,7 +179,7 @@ impl<T> Member<T> {
 
         let install = Install { files: self.files.clone(), metadata };
         let job = FlushJob { work: Work::Install(Box::new(install)), purge: None };
-        self.writer.start(job, &mut self.out);
+        self.writer.start(job, None, &mut self.out);
     }
 
     /// Switches to `applied`, the state of the leader's database snapshot, and lets raft go on.

@@ -217,10 +217,13 @@ impl<T> Member<T> {
 
         // After a restart the backend can be ahead of raft's applied index. Do not compact entries
         // that raft has yet to deliver.
-        let index = self.applied.index();
-        if self.raft.basic_status().applied < index {
+        if self.raft.basic_status().applied < self.applied.index() {
             return;
         }
+
+        // A conf change is applied only when it is durable, so none lies between the two indexes.
+        let Some(stable_index) = self.raft.stable_index() else { return };
+        let index = self.applied.index().min(stable_index);
 
         // Entries in the v2 format are compacted early, so that peers do not receive them.
         let last_v2_index = self.versions.last_v2_index;

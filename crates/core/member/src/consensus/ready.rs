@@ -2,8 +2,11 @@
 //!
 //! ```text
 //! proposals, ReadIndex ─► raft.ready() ─► WAL tasks ─► WalWriter ─► acknowledgments ─► raft
-//!                              └─► committed and durable ─► ApplyJob ─► publish, respond
+//!                              └─► committed ─► ApplyJob ─► publish, respond
 //! ```
+//!
+//! A committed entry is durable on a quorum, so apply does not wait for the local WAL. A member is
+//! then as fast as its quorum. Every file that records a position waits instead.
 
 use super::apply::{AppliedBatch, ApplyDone, ApplyJob, Publication};
 use crate::context::context;
@@ -15,6 +18,10 @@ use api::{LeaseId, LogIndex, LogPosition, MemberId};
 use bytes::Bytes;
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, RawNode, Role};
 use store::Store;
+
+/// Apply runs ahead of the WAL while the unsynced entries take at most 1/N of
+/// [`crate::Config::max_unwritten_bytes`]. Proposals that wait beyond that cause backpressure.
+const APPLY_AHEAD_DIVISOR: usize = 4;
 
 impl<T> Member<T> {
     /// Advances the member and executes its WAL tasks on the calling thread until none remain. Used
@@ -128,6 +135,8 @@ impl<T> Member<T> {
     /// Drains raft's `Ready`s, dispatching read states, peer messages, entries to persist and
     /// entries to apply.
     fn process_ready(&mut self) {
+        self.raft.set_applies_ahead(self.may_apply_ahead());
+
         let mut wal_bytes = 0;
         while self.raft.has_ready() {
             let ready = self.raft.ready();
@@ -163,6 +172,21 @@ impl<T> Member<T> {
         }
 
         self.space.on_ready_drained(wal_bytes);
+    }
+
+    /// Returns whether entries may be applied before the local WAL has synced them.
+    fn may_apply_ahead(&self) -> bool {
+        // These members serve their own data after a crash, so they must not have shown more.
+        let mut is_replica = self.is_replica();
+        if failpoint::mutant!("replicaAppliesAhead") {
+            is_replica = false;
+        }
+        if is_replica || self.space.is_low() {
+            return false;
+        }
+
+        let max_bytes = self.config.max_unwritten_bytes / APPLY_AHEAD_DIVISOR;
+        self.space.wal_inflight_bytes() <= max_bytes as u64
     }
 
     /// Takes the queued WAL tasks. The caller must execute all of them in order and then sync the

@@ -128,11 +128,11 @@ impl<T> Member<T> {
     /// The disk failed, or an invariant is violated.
     pub fn stop_and_verify(
         mut self,
-        wal: WalWriter,
+        mut wal: WalWriter,
         verify: Verify,
         into: &mut Vec<Output<T>>,
     ) -> Result<(), Fatal> {
-        self.halt(into)?;
+        self.halt(&mut wal, into)?;
 
         if self.is_stopped() {
             self.verify(verify)?;

@@ -27,6 +27,10 @@ use std::path::Path;
 use store::Store;
 use wal::Replay;
 
+/// Bytes of the raft log's memory limit that allow one more unacknowledged append to a follower.
+/// It is several times what the follower needs to queue an append, apart from its entries.
+const INFLIGHT_MESSAGE_BYTES: usize = 8 << 10;
+
 /// Defragments the backend at startup if that frees at least `threshold` bytes (etcd
 /// `maybeDefragBackend`). Logs a warning and continues if the disk is too full.
 fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fatal> {
@@ -127,11 +131,14 @@ pub(super) fn assemble<T>(
         max_size_per_msg: 1 << 20,
         // Entries stay in memory while they are in flight, even if the log has evicted them.
         max_inflight_bytes: (config.tuning.max_log_bytes as u64 / 2).max(1 << 20),
+        // A follower with a slow disk applies the entries that it cannot acknowledge yet.
+        max_inflight_msgs: (config.tuning.max_log_bytes / INFLIGHT_MESSAGE_BYTES).max(512),
         seed: config.seed,
         pre_vote: config.pre_vote,
         fence_proposals: !failpoint::mutant!("proposalNotFenced"),
         batch_appends: true,
         skip_repeated_acks: true,
+        trust_transfers: true,
         log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };

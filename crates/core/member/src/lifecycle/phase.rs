@@ -109,18 +109,23 @@ impl<T> Member<T> {
 
     /// Fails all pending requests with "server stopped", flushes the backend and closes the WAL.
     ///
-    /// Complete any running flush or apply job first. Otherwise the final flush is skipped, and the
-    /// next start replays the missing changes from the WAL.
+    /// `wal` must have executed the tasks of all steps. Complete any running flush or apply job
+    /// first. Otherwise the final flush is skipped, and the next start replays the missing changes
+    /// from the WAL.
     ///
     /// # Errors
     /// The disk failed.
-    pub fn stop(mut self, wal: WalWriter, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
-        self.halt(into)?;
+    pub fn stop(mut self, mut wal: WalWriter, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
+        self.halt(&mut wal, into)?;
         wal.close()
     }
 
     /// Performs [`Member::stop`] without closing the WAL.
-    pub(crate) fn halt(&mut self, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
+    pub(crate) fn halt(
+        &mut self,
+        wal: &mut WalWriter,
+        into: &mut Vec<Output<T>>,
+    ) -> Result<(), Fatal> {
         self.phase = Phase::Stopping;
 
         let mut waiting: Vec<T> = self.backpressure.drain().map(|call| call.responder).collect();
@@ -143,6 +148,7 @@ impl<T> Member<T> {
         into.append(&mut self.out.outputs);
 
         if self.is_stopped() {
+            wal.sync()?;
             self.final_flush()?;
             into.append(&mut self.out.outputs);
         }

@@ -1,7 +1,7 @@
 //! Tracks the one job that may write to the backend, and the requests that wait for a flush.
 //!
 //! ```text
-//!         ┌─► AwaitingSync ─┐  (only a job that writes a `.snap` file)
+//!         ┌─► AwaitingSync ─┐  (a flush that is ahead of the WAL, or writes a `.snap` file)
 //! Idle ───┴─────────────────┴─► Running ─► Finished ─► Idle
 //! ```
 
@@ -22,8 +22,8 @@ pub const DISK_FULL_RETRY_MS: u64 = 1000;
 #[derive(Debug)]
 enum JobState {
     Idle,
-    /// The job is held back until the WAL has synced the commit index that its `.snap` file
-    /// requires.
+    /// The job is held back until the WAL has synced its entries, and the commit index that its
+    /// `.snap` file requires.
     AwaitingSync(Box<FlushJob>),
     Running,
     /// The result is kept until no entry is being applied, so that the store can be updated.
@@ -90,24 +90,24 @@ impl<T> BackendWriter<T> {
         !matches!(self.job, JobState::Idle)
     }
 
-    /// Passes `job` to the runtime. One that writes a `.snap` file first waits for a full WAL sync.
+    /// Passes `job` to the runtime, after the WAL writer has completed `prerequisite`.
     ///
     /// # Panics
     /// The writer is busy.
-    pub fn start(&mut self, job: FlushJob, out: &mut Effects<T>) {
+    pub fn start(&mut self, job: FlushJob, prerequisite: Option<WalTask>, out: &mut Effects<T>) {
         assert!(!self.is_busy(), "jobs run one at a time");
         let job = Box::new(job);
 
-        if job.saves_raft_snapshot() {
+        if let Some(task) = prerequisite {
             self.job = JobState::AwaitingSync(job);
-            out.wal_tasks.push(WalTask::SyncAll);
+            out.wal_tasks.push(task);
         } else {
             self.job = JobState::Running;
             out.push(Output::Flush(job));
         }
     }
 
-    /// Releases the job that has waited for a full WAL sync, if there is one.
+    /// Releases the job that has waited for the WAL, if there is one.
     pub fn on_wal_fully_synced(&mut self, out: &mut Effects<T>) {
         self.job = match mem::replace(&mut self.job, JobState::Running) {
             JobState::AwaitingSync(job) => {

@@ -1,8 +1,8 @@
 //! Backend flushes, which write applied changes to the backend file on a background thread.
 //!
-//! Each stage is durable before the next begins: backend at index i → `HardState.commit` ≥ i →
-//! `.snap` file → WAL snapshot record → release of older WAL segments. The commit index is synced
-//! when the job is created, since i is applied and therefore committed.
+//! Each stage is durable before the next begins: entry i in the WAL → backend at index i →
+//! `HardState.commit` ≥ i → `.snap` file → WAL snapshot record → release of older WAL segments. The
+//! commit index is synced when the job is created, since i is applied and therefore committed.
 //!
 //! Client snapshots, defragmentation and compaction deletes all wait for a flush. Jobs start and
 //! complete only between two apply jobs, when the store is idle.
@@ -15,9 +15,9 @@ use crate::consensus::apply::Publication;
 use crate::context::context;
 use crate::telemetry::events::{self, BackendSize};
 use crate::{Fatal, Member, Output, Response, WalTask};
-use api::Revision;
 use api::pb::etcdserverpb as pb;
 use api::raft::SnapshotMetadata;
+use api::{LogIndex, Revision};
 use store::Store;
 use wal::WalSnapshot;
 
@@ -41,7 +41,7 @@ impl<T> Member<T> {
 
         if let Some(check) = self.snapshot_check.begin(&self.files, &self.applied) {
             let job = FlushJob { work: Work::Check(Box::new(check)), purge: None };
-            return self.writer.start(job, &mut self.out);
+            return self.writer.start(job, None, &mut self.out);
         }
 
         if !self.is_flush_due(store) {
@@ -125,9 +125,28 @@ impl<T> Member<T> {
         // Requests that arrive from now on wait for the next flush.
         self.writer.on_frozen(index);
 
+        let prerequisite = match snapshot_file {
+            Some(_) => Some(WalTask::SyncAll),
+            None if self.is_durable(index) => None,
+            None => Some(WalTask::Barrier),
+        };
+
         let flush = Flush { index, changes, raft_snapshot: snapshot_file, follow_up };
         let purge = self.raft_snapshots.take_purge(self.config.max_snapshots, index);
-        self.writer.start(FlushJob { work: Work::Flush(Box::new(flush)), purge }, &mut self.out);
+        let job = FlushJob { work: Work::Flush(Box::new(flush)), purge };
+        self.writer.start(job, prerequisite, &mut self.out);
+    }
+
+    /// Returns whether the applied entry at `index` is known to be durable in the local WAL.
+    fn is_durable(&self, index: LogIndex) -> bool {
+        if failpoint::mutant!("flushBeforeDurable") {
+            return true;
+        }
+        if failpoint::mutant!("flushChecksIndexOnly") {
+            return index <= self.raft.storage().last_index();
+        }
+
+        self.raft.stable_index().is_some_and(|stable| index <= stable)
     }
 
     /// Starts a job for the work that needs no flush, if there is any. It also runs on a full disk,
@@ -140,7 +159,7 @@ impl<T> Member<T> {
 
         if purge.is_some() || !step.is_empty() {
             let job = FlushJob { work: Work::Upkeep(Box::new(step)), purge };
-            self.writer.start(job, &mut self.out);
+            self.writer.start(job, None, &mut self.out);
         }
     }
 

@@ -81,11 +81,6 @@ impl FlushJob {
         matches!(&self.work, Work::Flush(flush) if flush.changes.is_some())
     }
 
-    /// Returns whether the job writes a `.snap` file.
-    pub(crate) fn saves_raft_snapshot(&self) -> bool {
-        matches!(&self.work, Work::Flush(flush) if flush.raft_snapshot.is_some())
-    }
-
     /// Runs the job. `yield_hook` is called periodically so that the caller can throttle the work.
     ///
     /// # Errors

@@ -42,6 +42,9 @@ pub enum WalTask {
     /// Syncs the WAL, including the commit index. Required before writing a `.snap` file at that
     /// index.
     SyncAll,
+    /// Does nothing, but reports when all earlier entries are durable. Tasks run in order, so that
+    /// proves the index and the term of each.
+    Barrier,
     /// Records a durable `.snap` file in the WAL and releases the older segments.
     Snapshot(WalSnapshot),
     /// Deletes released WAL segments and preallocates the next one, off the hot path. Those with
@@ -65,7 +68,7 @@ pub struct WalSynced {
     /// Raft responses, to peers and to this node, that may be delivered now that the data is
     /// durable.
     pub msgs_after_append: Vec<Message>,
-    /// Whether a `WalTask::SyncAll` completed, making all earlier writes durable.
+    /// Whether a `WalTask::SyncAll` or a `WalTask::Barrier` has completed.
     pub all_synced: bool,
     /// Index of the newest local raft snapshot that was recorded in the WAL.
     pub recorded_snapshot: Option<LogIndex>,
@@ -151,16 +154,23 @@ impl WalWriter {
         match task {
             WalTask::Append(message) | WalTask::Commit(message) => self.append(message),
             WalTask::SyncAll => self.sync_all(),
+            WalTask::Barrier => {
+                self.result.all_synced = true;
+                Ok(())
+            }
             WalTask::Snapshot(snapshot) => self.record_snapshot(&snapshot),
             WalTask::Purge { keep_from } => self.purge_and_preallocate(keep_from),
             WalTask::CheckSpace => Ok(()),
             WalTask::Provenance(provenance) => {
+                self.sync_before_side_file()?;
+
                 // The WAL comes first, so that a copy of it never names an outdated lineage.
                 self.wal.set_lineage(provenance.history.lineage)?;
                 self.unsaved_provenance = Some(provenance);
                 self.try_save_provenance()
             }
             WalTask::RevisionAges(bytes) => {
+                self.sync_before_side_file()?;
                 self.save_revision_ages(&bytes);
                 Ok(())
             }
@@ -175,6 +185,24 @@ impl WalWriter {
                 Ok(())
             }
         }
+    }
+
+    /// Syncs the earlier entries, because a side file may describe them once they are applied.
+    fn sync_before_side_file(&mut self) -> Result<(), Fatal> {
+        if failpoint::mutant!("sideFileBeforeDurable") {
+            return Ok(());
+        }
+        self.sync_appends()
+    }
+
+    /// Syncs the WAL if it has an unsynced entry, term or vote.
+    fn sync_appends(&mut self) -> Result<(), Fatal> {
+        if self.unsynced && !failpoint::mutant!("logSyncSkipped") {
+            self.wal.sync()?;
+            self.unsynced = false;
+            failpoint::point!("raftAfterSave");
+        }
+        Ok(())
     }
 
     fn save_revision_ages(&self, bytes: &[u8]) {
@@ -314,13 +342,7 @@ impl WalWriter {
     /// # Errors
     /// The disk failed.
     pub fn sync(&mut self) -> Result<WalSynced, Fatal> {
-        let must_sync = self.unsynced;
-        let must_sync = if failpoint::mutant!("logSyncSkipped") { false } else { must_sync };
-        if must_sync {
-            self.wal.sync()?;
-            self.unsynced = false;
-            failpoint::point!("raftAfterSave");
-        }
+        self.sync_appends()?;
 
         // Older segments can be released now that the hard state that commits the snapshot record
         // is durable.

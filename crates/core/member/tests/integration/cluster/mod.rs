@@ -11,6 +11,7 @@ mod health;
 mod leases;
 mod replicas;
 mod revocation;
+mod slow_disks;
 mod snapshots;
 
 use api::pb::etcdserverpb as pb;
