@@ -1,6 +1,6 @@
 //! The settings of a member.
 
-use crate::Policy;
+use crate::{LogRetention, Policy};
 
 /// Maximum number of committed but unapplied entries before proposals are rejected (etcd
 /// `maxGapBetweenApplyAndCommitIndex`).
@@ -108,6 +108,7 @@ pub struct Tuning {
     /// Memory limit for the raft log, in bytes. Only applied entries are dropped to meet it. Go
     /// etcd has no such limit, so 5000 entries of 1 MiB use 5 GiB.
     pub max_log_bytes: usize,
+    pub log_retention: LogRetention,
     /// Memory of the [key index](store::Applied::index_bytes) at which the member raises NOSPACE,
     /// in bytes.
     pub max_index_bytes: usize,
@@ -159,6 +160,7 @@ impl Default for Tuning {
             batch_entries: BATCH_ENTRIES,
             snapshot_bytes: 256 << 20,
             max_log_bytes: 256 << 20,
+            log_retention: LogRetention::Entries,
             max_index_bytes: usize::MAX,
             max_forwards: 2 << 20,
             space_window_ms: 10_000,

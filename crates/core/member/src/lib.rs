@@ -48,7 +48,8 @@ pub use consensus::catch_up::{LogReadDone, LogReadJob};
 pub use consensus::health::{IoProgress, PRIORITY_PAUSE_MS, Stall, Stalls};
 pub use consensus::incoming;
 pub use consensus::install::db_snapshot_name;
-pub use consensus::outgoing_snapshots::{RELEASE_DELAY_MS, RELEASE_ENTRIES};
+pub use consensus::log_retention::{LogRetention, RELEASE_ENTRIES};
+pub use consensus::outgoing_snapshots::RELEASE_DELAY_MS;
 pub use consensus::peers::PeerMessage;
 
 pub use integrity::evidence::{Dispute, Divergence, Evidence, Voters};

@@ -45,8 +45,8 @@
 //! * Peer messages that make etcd-io/raft panic are rejected: a commit index beyond the log, a
 //!   malformed conf change, or a read without a context.
 //!
-//! All uncompacted entries are kept in memory. A follower that needs older entries is sent a raft
-//! snapshot.
+//! Uncompacted entries are in memory, or [evicted](MemoryStorage::evict) to the application's
+//! storage. A follower that needs older entries is sent a raft snapshot.
 
 pub mod confchange;
 mod config;

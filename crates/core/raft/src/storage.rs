@@ -14,9 +14,9 @@ pub struct MemoryStorage {
     snapshot: Snapshot,
     /// Term and index of the entry that precedes the first stored entry.
     base: (Term, LogIndex),
-    /// The last evicted entry, if the log has any. All evicted entries have its term.
-    last_evicted: Option<LogPosition>,
-    /// Approximate size of the evicted entries, in bytes.
+    /// The last evicted entry of each term that has any, oldest first.
+    evicted_terms: VecDeque<LogPosition>,
+    /// Approximate encoded size of the evicted entries, in bytes.
     evicted_bytes: u64,
     /// The entries that follow the evicted ones.
     entries: VecDeque<Entry>,
@@ -44,7 +44,7 @@ impl MemoryStorage {
     pub fn apply_snapshot(&mut self, snapshot: Snapshot) {
         self.base = (snapshot.metadata.term, snapshot.metadata.index);
         self.snapshot = snapshot;
-        self.last_evicted = None;
+        self.evicted_terms.clear();
         self.evicted_bytes = 0;
         self.entries.clear();
         self.bytes = 0;
@@ -91,15 +91,21 @@ impl MemoryStorage {
 
     /// Returns the index of the first entry that is neither compacted nor evicted.
     pub fn first_resident_index(&self) -> LogIndex {
-        self.last_evicted.map_or(self.first_index(), |last| last.index + 1)
+        self.evicted_terms.back().map_or(self.first_index(), |last| last.index + 1)
     }
 
-    /// Returns the last evicted entry, if the log has any. All evicted entries have its term.
-    pub fn last_evicted(&self) -> Option<LogPosition> {
-        self.last_evicted
+    /// Returns the last evicted entry with the term of the one at `index`, if that one is evicted.
+    pub fn last_evicted_in_term_of(&self, index: LogIndex) -> Option<LogPosition> {
+        let position = self.evicted_terms.partition_point(|last| last.index < index);
+        if index < self.first_index() { None } else { self.evicted_terms.get(position).copied() }
     }
 
-    /// Returns the approximate size of the evicted entries, in bytes.
+    /// Returns the number of evicted entries.
+    pub fn evicted_len(&self) -> u64 {
+        self.first_resident_index() - self.first_index()
+    }
+
+    /// Returns the approximate encoded size of the evicted entries, in bytes.
     pub fn evicted_bytes(&self) -> u64 {
         self.evicted_bytes
     }
@@ -116,9 +122,7 @@ impl MemoryStorage {
             return Some(base_term);
         }
 
-        if let Some(last) = self.last_evicted
-            && (base_index..=last.index).contains(&index)
-        {
+        if let Some(last) = self.last_evicted_in_term_of(index) {
             return Some(last.term);
         }
 
@@ -180,77 +184,45 @@ impl MemoryStorage {
         found
     }
 
-    /// Discards entries up to `index - keep`, and then further entries up to `index` while the log
-    /// uses more than `keep_bytes`. `index` must have been applied.
-    pub fn compact(&mut self, index: LogIndex, keep: u64, keep_bytes: usize) {
-        let required_index = index.saturating_sub(keep);
-        let max_index = index.min(self.last_index());
+    /// Discards the entries up to `index`, which must have been applied.
+    pub fn compact(&mut self, index: LogIndex) {
+        self.discard_evicted(index);
 
-        let needs_memory = self.bytes > keep_bytes;
-        self.discard_evicted(if needs_memory { max_index } else { required_index });
-
-        while self.last_evicted.is_none() {
-            let (_, base_index) = self.base;
-            let should_discard = base_index < required_index || self.bytes > keep_bytes;
-            if base_index >= max_index || !should_discard {
-                break;
-            }
-
-            let Some(entry) = self.entries.pop_front() else { break };
+        while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
             self.bytes -= memory_size(&entry);
             self.base = (entry.term, entry.index);
         }
     }
 
-    /// Drops entries up to `index` from memory while the log uses more than `keep_bytes`. `index`
-    /// must have been applied.
+    /// Drops entries from memory: those up to `index - keep`, and then further ones up to `index`
+    /// while the log uses more than `keep_bytes`. `index` must have been applied.
     ///
-    /// Entries of `term` remain part of the log, and the application must read them from its own
-    /// storage when a follower [awaits them](crate::RawNode::followers_awaiting_evicted). Entries
-    /// of other terms are discarded.
-    pub fn evict(&mut self, index: LogIndex, term: Term, keep_bytes: usize) {
-        while self.bytes > keep_bytes
-            && let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index)
-        {
+    /// They remain part of the log, and the application must read them from its own storage when a
+    /// follower [awaits them](crate::RawNode::followers_awaiting_evicted).
+    pub fn evict(&mut self, index: LogIndex, keep: u64, keep_bytes: usize) {
+        loop {
+            let last = if self.bytes > keep_bytes { index } else { index.saturating_sub(keep) };
+            let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= last) else { break };
             self.bytes -= memory_size(&entry);
 
-            if self.last_evicted.is_some_and(|last| last.term != entry.term) {
-                self.discard_evicted(entry.index);
-            }
-            self.last_evicted = Some(LogPosition { term: entry.term, index: entry.index });
-            self.evicted_bytes += memory_size(&entry) as u64;
-
-            if entry.term != term {
-                self.discard_evicted(entry.index);
-            }
+            self.evicted_terms.pop_back_if(|last| last.term == entry.term);
+            self.evicted_terms.push_back(entry.position());
+            self.evicted_bytes += entry.encoded_len() as u64;
         }
-    }
-
-    /// Discards the oldest evicted entries, so that about `max_bytes` of them remain.
-    pub fn limit_evicted(&mut self, max_bytes: u64) {
-        let Some(last) = self.last_evicted else { return };
-        let (_, base_index) = self.base;
-
-        let entry_bytes = self.evicted_bytes / (last.index - base_index);
-        self.discard_evicted(last.index.saturating_sub(max_bytes / entry_bytes.max(1)));
     }
 
     /// Discards the evicted entries up to `index`.
     fn discard_evicted(&mut self, index: LogIndex) {
-        let Some(last) = self.last_evicted else { return };
-        let (_, base_index) = self.base;
-        if index <= base_index {
-            return;
-        }
+        let index = index.min(self.first_resident_index() - 1);
+        let Some(last) = self.last_evicted_in_term_of(index) else { return };
 
         // The sizes of single entries are not kept, so assume that they are equal.
-        let entry_bytes = self.evicted_bytes / (last.index - base_index);
-        self.evicted_bytes -= entry_bytes * (index.min(last.index) - base_index);
+        let len = self.evicted_len();
+        let kept = self.first_resident_index() - 1 - index;
+        let kept_bytes = u128::from(self.evicted_bytes) * u128::from(kept) / u128::from(len);
+        self.evicted_bytes = kept_bytes as u64;
 
-        self.base = (last.term, index.min(last.index));
-        if index >= last.index {
-            self.last_evicted = None;
-            self.evicted_bytes = 0;
-        }
+        self.base = (last.term, index);
+        self.evicted_terms.retain(|last| last.index > index);
     }
 }

@@ -413,6 +413,7 @@ impl Node {
                 is_peer_port_restricted: true,
                 pipelines_alone: plan.pipelines_alone,
                 max_log_bytes: plan.log_bytes,
+                log_retention: plan.log_retention,
                 max_index_bytes: if plan.tenants { tenants::INDEX_BYTES } else { usize::MAX },
                 stall_bytes,
                 stall_entries,

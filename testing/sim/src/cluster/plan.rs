@@ -3,6 +3,7 @@
 
 use crate::rng::Rng;
 use crate::streams::OUTBOX_MAX;
+use member::LogRetention;
 
 /// A kind of fault that the simulator can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,6 +110,7 @@ pub struct Plan {
     pub big_values: bool,
     pub snapshot_count: u64,
     pub catchup_entries: u64,
+    pub log_retention: LogRetention,
     pub release_entries: u64,
     pub release_delay_ms: u64,
     pub flush_bytes: usize,
@@ -218,6 +220,7 @@ impl Plan {
             big_values: rng.one_in(4),
             snapshot_count: 5 << rng.below(7),
             catchup_entries: 1 + rng.below(30),
+            log_retention: LogRetention::Entries,
             release_entries: 1 + rng.below(100),
             release_delay_ms: *rng.pick(&[500, 5_000, 30_000]),
             flush_bytes: 1 << (10 + rng.below(6)),
@@ -260,6 +263,12 @@ impl Plan {
         plan.log_bytes = *extra_rng.pick(&[usize::MAX, usize::MAX, 1 << 10, 8 << 10]);
         plan.draw_replicas(&mut extra_rng);
         plan.draw_priorities(&mut extra_rng);
+
+        // Followers rarely need a database snapshot when they are served from the WAL.
+        if extra_rng.one_in(3) {
+            let options = [LogRetention::ExistingSegments, LogRetention::ExtraSegments];
+            plan.log_retention = *extra_rng.pick(&options);
+        }
         plan
     }
 

@@ -171,6 +171,10 @@ impl Machine {
             scrub_interval_ms: Some(5000),
             autopilot: self.flags.autopilot.then_some(autopilot),
             joins_by_itself: self.flags.autopilot,
+            log_retention: match self.flags.catchup_entries {
+                5000 => member::LogRetention::ExtraSegments,
+                _ => member::LogRetention::Entries,
+            },
             ..Tuning::default()
         };
 

@@ -1,8 +1,8 @@
 //! Replicates from the WAL to followers that need entries which the leader has evicted from memory.
 //!
-//! A follower that receives a large database snapshot needs all entries that are written during the
-//! transfer, which can be as large as the database. The leader keeps only their positions in the
-//! raft log, and reads one message's worth at a time when the follower is ready for it.
+//! The entries that a follower misses while it is absent, or receives a database snapshot, can be
+//! as large as the database. The leader keeps only their positions in the raft log, and reads one
+//! message's worth at a time when the follower is ready for it.
 //!
 //! If the WAL cannot supply an entry, the log is compacted past it, so that raft sends a database
 //! snapshot instead.
@@ -46,12 +46,26 @@ impl LogReadJob {
 }
 
 /// The reads of the WAL for followers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct CatchUp {
+    /// The end of the log at startup. Only later entries are sure to be found in the WAL. After
+    /// `--force-new-cluster`, two earlier ones there may have the same term and index.
+    pub last_ambiguous: LogIndex,
     followers: BTreeMap<MemberId, Follower>,
     /// Where reads have begun or ended, by the index of the next entry. Raft resends entries after
     /// a lost message, so older positions are needed too.
     bookmarks: BTreeMap<LogIndex, Bookmark>,
+}
+
+impl CatchUp {
+    /// Creates the state of a member that starts with a log that ends at `last_index`.
+    pub fn new(last_index: LogIndex) -> CatchUp {
+        CatchUp {
+            last_ambiguous: last_index,
+            followers: BTreeMap::new(),
+            bookmarks: BTreeMap::new(),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -68,11 +82,11 @@ impl<T> Member<T> {
     /// Starts a read for each follower that is ready for evicted entries.
     pub(crate) fn start_log_reads(&mut self) {
         let storage = self.raft.storage();
-        let CatchUp { followers, bookmarks } = &mut self.catch_up;
-        let Some(last_evicted) = storage.last_evicted() else {
+        let CatchUp { followers, bookmarks, .. } = &mut self.catch_up;
+        if self.leader_term.is_none() || storage.evicted_len() == 0 {
             followers.retain(|_, follower| follower.is_reading);
             return bookmarks.clear();
-        };
+        }
 
         while bookmarks.first_key_value().is_some_and(|(index, _)| *index < storage.first_index()) {
             bookmarks.pop_first();
@@ -91,6 +105,7 @@ impl<T> Member<T> {
             }
             follower.is_reading = true;
 
+            let last_evicted = storage.last_evicted_in_term_of(next).expect("the entry is evicted");
             let lookup = Lookup {
                 term: last_evicted.term,
                 indexes: next..=last_evicted.index,
@@ -134,7 +149,7 @@ impl<T> Member<T> {
                     "failed to read entries for a follower from the WAL; it needs a database \
                      snapshot"
                 );
-                self.raft.storage_mut().compact(first_index, 0, usize::MAX);
+                self.raft.storage_mut().compact(first_index);
             }
         }
     }

@@ -6,6 +6,7 @@ pub mod health;
 pub mod incoming;
 pub mod install;
 pub mod leadership;
+pub mod log_retention;
 pub mod outgoing_snapshots;
 pub mod peers;
 pub mod priority;

@@ -1,36 +1,19 @@
-//! Sends database snapshots to lagging followers, and compacts the in-memory raft log once no
-//! follower needs it.
+//! Sends database snapshots to lagging followers.
 //!
 //! The leader turns raft's `MsgSnap` into a *merged* snapshot (etcd `snapshot_merge.go`): a copy of
 //! the backend right after a flush, plus a raft snapshot with its index, term and membership. The
-//! follower then needs all subsequent entries, so the raft log is retained until it has caught up.
-//! Entries that do not fit in memory are [read from the WAL](super::catch_up).
+//! follower then needs all subsequent entries, so the raft log is [retained](super::log_retention)
+//! until it has caught up.
 
 use crate::{Member, Output};
-use api::raft::{Message, Snapshot, SnapshotMetadata};
+use api::raft::{Message, Snapshot};
 use api::{LogIndex, MemberId, Term};
-use bytes::Bytes;
 use std::collections::BTreeMap;
 
 /// How long to retain the raft log after sending a database snapshot, if the follower is
 /// unresponsive or this member is no longer its leader. Otherwise the log is retained until the
 /// follower catches up. Go etcd always uses this fixed delay (`releaseDelayAfterSnapshot`).
 pub const RELEASE_DELAY_MS: u64 = 30_000;
-
-/// Number of applied entries between compactions of the in-memory raft log (etcd
-/// `memorySnapshotCount`).
-pub const RELEASE_ENTRIES: u64 = 100;
-/// Bytes of evicted entries that stay in the raft log without being retained. The default
-/// `--max-wals` keeps at least that many.
-const EVICTED_BYTES_MAX: u64 = 256_000_000;
-
-/// Returns how many bytes of the WAL are retained for a follower that receives a database snapshot
-/// of `db_bytes`. A transfer that is faster than the writes ends before they have added `db_bytes`.
-/// The follower then reads the database up to twice, to compare and to install it. One that falls
-/// further behind is slower than the writes.
-fn max_retained_log_bytes(db_bytes: i64) -> u64 {
-    db_bytes.unsigned_abs().saturating_mul(4).max(1 << 30)
-}
 
 /// Tracks the database snapshots that are being sent to peers.
 #[derive(Debug, Default)]
@@ -81,7 +64,7 @@ impl OutgoingSnapshots {
 
     /// Returns the index after which the raft log must be retained, so that followers can continue
     /// after their snapshots. This starts as soon as raft requests a snapshot.
-    fn retained_after(&self) -> Option<LogIndex> {
+    pub fn retained_after(&self) -> Option<LogIndex> {
         if self.has_requests() || !self.flushing.is_empty() {
             return Some(LogIndex(0));
         }
@@ -151,7 +134,7 @@ impl<T> Member<T> {
 
     /// Stops tracking snapshots whose followers have caught up. A follower that is active but still
     /// behind gets more time, because installing a snapshot reads all its keys.
-    fn prune_sent_snapshots(&mut self) {
+    pub(crate) fn prune_sent_snapshots(&mut self) {
         if self.outgoing_snapshots.sent.is_empty() {
             return;
         }
@@ -186,76 +169,5 @@ impl<T> Member<T> {
         self.outgoing_snapshots
             .sent
             .retain(|_, sent| sent.until_ms.is_none_or(|until_ms| until_ms > now_ms));
-    }
-
-    /// Returns the first entry that is retained for a follower with a snapshot, if there is one.
-    /// Retention ends when it has taken as much disk space as the WAL has left.
-    pub(crate) fn first_retained_index(&self) -> Option<LogIndex> {
-        let retained_after = self.outgoing_snapshots.retained_after()?;
-        let storage = self.raft.storage();
-
-        let max_bytes = max_retained_log_bytes(self.apply.status().size);
-        let fits = storage.evicted_bytes() <= max_bytes.min(self.space.wal_free_bytes());
-        fits.then(|| storage.first_index().max(retained_after + 1))
-    }
-
-    pub(crate) fn tick_log_compaction(&mut self) {
-        self.prune_sent_snapshots();
-        self.compact_log();
-    }
-
-    /// Compacts the raft log, except for what a follower needs after a snapshot. Applied entries
-    /// are kept only for followers; one that needs compacted entries gets a database snapshot
-    /// instead.
-    pub(crate) fn compact_log(&mut self) {
-        let storage = self.raft.storage();
-        let max_bytes = self.config.tuning.max_log_bytes;
-        let first_retained = self.first_retained_index();
-        if first_retained.is_some() && storage.bytes() <= max_bytes {
-            return;
-        }
-
-        // After a restart the backend can be ahead of raft's applied index. Do not compact entries
-        // that raft has yet to deliver.
-        if self.raft.basic_status().applied < self.applied.index() {
-            return;
-        }
-
-        // A conf change is applied only when it is durable, so none lies between the two indexes.
-        let Some(stable_index) = self.raft.stable_index() else { return };
-        let index = self.applied.index().min(stable_index);
-
-        // Entries in the v2 format are compacted early, so that peers do not receive them.
-        let last_v2_index = self.versions.last_v2_index;
-        let has_v2_entries = (storage.first_index()..index).contains(&last_v2_index);
-        let due_index = storage.snapshot().metadata.index + self.config.release_entries;
-        let should_compact = index >= due_index || storage.bytes() > max_bytes || has_v2_entries;
-        if !should_compact {
-            return;
-        }
-        let Some(term) = storage.term(index) else { return };
-
-        let metadata =
-            SnapshotMetadata { index, term, conf_state: self.applied.conf_state().clone() };
-        let catchup_entries = self.config.catchup_entries.min(index.ahead_of(last_v2_index));
-        let retained_entries = first_retained.map_or(0, |first| (index + 1).ahead_of(first));
-        let kept_entries = catchup_entries.max(retained_entries);
-
-        let storage = self.raft.storage_mut();
-        storage.set_snapshot(Snapshot { data: Bytes::new(), metadata });
-
-        // A leader can find only its own entries in the WAL. After `--force-new-cluster`, two older
-        // entries there may have the same term and index.
-        match self.leader_term {
-            Some(term) => {
-                storage.compact(index, kept_entries, usize::MAX);
-                storage.evict(index, term, max_bytes);
-            }
-            None => storage.compact(index, kept_entries, max_bytes),
-        }
-
-        if first_retained.is_none() {
-            storage.limit_evicted(EVICTED_BYTES_MAX);
-        }
     }
 }

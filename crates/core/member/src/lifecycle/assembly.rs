@@ -3,6 +3,7 @@
 use super::boot::{BootConfig, Opened, identity};
 use super::phase::Phase;
 use crate::consensus::apply::ApplyQueue;
+use crate::consensus::catch_up::CatchUp;
 use crate::context::context;
 use crate::event_loop::Effects;
 use crate::integrity::lineage::ProvenanceState;
@@ -147,6 +148,7 @@ pub(super) fn assemble<T>(
         .map_err(|e| Fatal::Config(format!("failed to start raft: {e}")))?;
 
     // Create the member's components.
+    let catch_up = CatchUp::new(raft.last_index());
     let wal_writer =
         WalWriter::new(wal, replay.hard_state, config.max_wals, boot.disk, layout.clone());
     let mut member = Member {
@@ -198,7 +200,7 @@ pub(super) fn assemble<T>(
         snapshot_check: Default::default(),
         deferred_syncs: Default::default(),
         outgoing_snapshots: Default::default(),
-        catch_up: Default::default(),
+        catch_up,
         counters: Default::default(),
         events: Default::default(),
         out: Effects {

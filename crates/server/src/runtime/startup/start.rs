@@ -45,7 +45,9 @@ use api::Identity;
 use crossbeam_channel::bounded;
 use futures_util::future::BoxFuture;
 use member::repair::Repair;
-use member::{BootConfig, Fatal, InitialCluster, Joined, Layout, Member, Tuning, Verify};
+use member::{
+    BootConfig, Fatal, InitialCluster, Joined, Layout, LogRetention, Member, Tuning, Verify,
+};
 use parking_lot::Mutex;
 use queue::queue;
 use rafthttp::{MemberInfo, PeerIdentity, StartupServer, Transport};
@@ -874,6 +876,7 @@ fn tuning(config: &Config) -> Tuning {
         is_peer_port_restricted: security::peer_port_exposure(config).is_none(),
         pipelines_alone: Parallelism::within(memory).pipelines_alone,
         joins_by_itself: join::is_automatic(config),
+        log_retention: log_retention(config),
         scrub_interval_ms: Some(millis(config.scrub_interval)).filter(|ms| *ms > 0),
         fast_lease_keep_alive: config.enabled(Gate::FastLeaseKeepAlive),
         downgrade_check_ms: millis(config.downgrade_check_time),
@@ -894,6 +897,19 @@ fn tuning(config: &Config) -> Tuning {
             min_voters: usize::try_from(config.autopilot_min_voters).unwrap_or(usize::MAX),
         }),
         ..Tuning::default()
+    }
+}
+
+/// Returns how far a follower may fall behind. An operator who has changed a limit keeps it.
+fn log_retention(config: &Config) -> LogRetention {
+    let defaults = Config::default();
+
+    if ![0, defaults.snapshot_catchup_entries].contains(&config.snapshot_catchup_entries) {
+        LogRetention::Entries
+    } else if ![0, defaults.max_wals].contains(&config.max_wals) {
+        LogRetention::ExistingSegments
+    } else {
+        LogRetention::ExtraSegments
     }
 }
 
@@ -944,9 +960,22 @@ mod tests {
     }
 
     #[test]
+    fn changed_limits_restrict_the_log_that_is_kept_for_followers() {
+        for (text, expected) in [
+            ("max-wals: 0\nsnapshot-catchup-entries: 0\n", LogRetention::ExtraSegments),
+            ("max-wals: 8\n", LogRetention::ExistingSegments),
+            ("snapshot-catchup-entries: 100\n", LogRetention::Entries),
+        ] {
+            assert_eq!(booted(text).member.tuning.log_retention, expected, "{text}");
+        }
+    }
+
+    #[test]
     fn boot_config_follows_settings() {
         let default = booted("");
-        assert_eq!(default.member.tuning, Tuning { max_index_bytes: 6 << 30, ..Tuning::default() });
+        let log_retention = LogRetention::ExtraSegments;
+        let tuning = Tuning { max_index_bytes: 6 << 30, log_retention, ..Tuning::default() };
+        assert_eq!(default.member.tuning, tuning);
         assert_eq!((default.member.flush_interval_ms, default.wal_dir), (FLUSH_INTERVAL_MS, None));
 
         let boot = booted(

@@ -487,6 +487,12 @@ impl Cluster {
         }
     }
 
+    pub fn wal_segments(&self, id: u64) -> Vec<std::path::PathBuf> {
+        let mut files = self.nodes[&id].disk.list();
+        files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+        files
+    }
+
     pub fn hashes(&mut self) -> BTreeSet<u32> {
         self.nodes
             .values()

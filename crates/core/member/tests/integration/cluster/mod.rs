@@ -1,6 +1,7 @@
 //! Cluster tests of the member core without the runtime, using simulated disks and explicit message
 //! delivery.
 
+mod absences;
 mod audit;
 mod auto_membership;
 mod disks;

@@ -171,12 +171,6 @@ fn outgrow_memory_during_transfer() -> (Cluster, u64) {
     (cluster, leader)
 }
 
-fn wal_segments(cluster: &mut Cluster, id: u64) -> Vec<std::path::PathBuf> {
-    let mut files = cluster.node(id).disk.list();
-    files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
-    files
-}
-
 fn run_until_settled(cluster: &mut Cluster) {
     for _ in 0..10 {
         cluster.run_jobs();
@@ -187,12 +181,12 @@ fn run_until_settled(cluster: &mut Cluster) {
 #[test]
 fn follower_catches_up_from_the_wal_after_a_long_transfer() {
     let (mut cluster, leader) = outgrow_memory_during_transfer();
-    assert!(wal_segments(&mut cluster, leader).len() > 5);
+    assert!(cluster.wal_segments(leader).len() > 5);
 
     run_until_settled(&mut cluster);
 
     assert_eq!((cluster.snapshots, cluster.hashes().len()), (1, 1));
-    assert!(wal_segments(&mut cluster, leader).len() <= 3, "the retained segments are purged");
+    assert!(cluster.wal_segments(leader).len() <= 3, "the retained segments are purged");
 }
 
 /// The follower is within `--snapshot-catchup-entries` when it acknowledges the snapshot, but the
@@ -227,7 +221,7 @@ fn wal_is_retained_for_a_follower_that_lacks_few_large_entries() {
 #[test]
 fn damaged_retained_segment_leads_to_another_snapshot() {
     let (mut cluster, leader) = outgrow_memory_during_transfer();
-    let segments = wal_segments(&mut cluster, leader);
+    let segments = cluster.wal_segments(leader);
     for offset in 20_000..20_100 {
         assert!(cluster.node(leader).disk.corrupt(&segments[2], offset, 1));
     }

@@ -216,8 +216,8 @@ impl Env {
     }
 
     fn compact(&mut self, id: u64, index: u64) {
-        self.node(id).disk.compact(LogIndex(index), 0, usize::MAX);
-        self.node(id).raw.storage_mut().compact(LogIndex(index), 0, usize::MAX);
+        self.node(id).disk.compact(LogIndex(index));
+        self.node(id).raw.storage_mut().compact(LogIndex(index));
         self.raft_log(id);
     }
 

@@ -442,7 +442,7 @@ impl World {
         disk.entries.drain(..(index - disk.base()) as usize);
         disk.snapshot = snapshot.clone();
         node.raw.storage_mut().set_snapshot(snapshot);
-        node.raw.storage_mut().compact(LogIndex(index), keep, usize::MAX);
+        node.raw.storage_mut().compact(LogIndex(index).saturating_sub(keep));
     }
 
     fn change_members(&mut self, id: u64) {

@@ -254,7 +254,7 @@ fn unreachable_follower_is_probed() {
 fn awaiting_snapshot() -> raft::RawNode {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1, 1, 1]).commit(5).build_leader();
     raw.storage_mut().set_snapshot(snapshot(1, 3, &[1, 2, 3]));
-    raw.storage_mut().compact(LogIndex(3), 0, usize::MAX);
+    raw.storage_mut().compact(LogIndex(3));
 
     let rejection = Message { index: LogIndex(5), reject: true, ..ack(&raw, 2, 0) };
     let sent = step(&mut raw, rejection);
@@ -292,7 +292,7 @@ fn inactive_follower_gets_no_snapshot() {
         .commit(3)
         .with(|c| c.check_quorum = true)
         .build_leader();
-    raw.storage_mut().compact(LogIndex(3), 0, usize::MAX);
+    raw.storage_mut().compact(LogIndex(3));
 
     // Follower 2 needs a raft snapshot, but none is available before it goes silent.
     let rejection = Message { index: LogIndex(3), reject: true, ..ack(&raw, 2, 0) };
@@ -314,7 +314,7 @@ fn inactive_follower_gets_no_snapshot() {
 fn snapshot_older_than_compacted_index_is_not_sent() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).commit(3).build_leader();
     raw.storage_mut().set_snapshot(snapshot(1, 2, &[1, 2, 3]));
-    raw.storage_mut().compact(LogIndex(3), 0, usize::MAX);
+    raw.storage_mut().compact(LogIndex(3));
 
     let rejection = Message { index: LogIndex(3), reject: true, ..ack(&raw, 2, 0) };
     assert_eq!(

@@ -1,0 +1,160 @@
+//! A member that was absent gets the entries that it has missed, if they are the smaller transfer.
+
+use super::harness::*;
+use api::MemberId;
+use api::pb::etcdserverpb as pb;
+use member::{Input, LogRetention, PURGE_INTERVAL_MS, Request, Response, Tuning};
+
+const CATCHUP_ENTRIES: u64 = 100;
+/// The harness's `--max-wals`.
+const MAX_WALS: usize = 2;
+
+/// Returns a cluster that member 1 leads.
+fn start(log_retention: LogRetention) -> Cluster {
+    let tuning = Tuning { log_retention, ..Tuning::default() };
+    let mut cluster = Cluster::with_tuning(tuning, CATCHUP_ENTRIES, &[1, 2, 3]);
+
+    let leader = cluster.leader();
+    move_leader(&mut cluster, leader, 1);
+    cluster
+}
+
+fn move_leader(cluster: &mut Cluster, leader: u64, target_id: u64) {
+    cluster.call(leader, Request::MoveLeader(pb::MoveLeaderRequest { target_id })).unwrap();
+    cluster.advance(1000);
+}
+
+/// Sends `count` requests to member `id`, and lets the members flush and purge meanwhile.
+fn send(cluster: &mut Cluster, id: u64, count: u64, request: impl Fn(u64) -> Request) {
+    for n in 0..count {
+        cluster.call(id, request(n)).unwrap();
+        if n % 200 == 0 {
+            cluster.advance(TICK_MS);
+            cluster.run_jobs();
+        }
+    }
+}
+
+fn write(cluster: &mut Cluster, id: u64, count: u64) {
+    send(cluster, id, count, |n| {
+        let key = format!("k{}", n % 50).into();
+        Request::Put(pb::PutRequest { key, value: vec![7; 300].into(), ..Default::default() })
+    });
+}
+
+fn purge(cluster: &mut Cluster) {
+    for _ in 0..2 {
+        cluster.run_jobs();
+        cluster.advance(PURGE_INTERVAL_MS);
+    }
+}
+
+/// Reconnects all members, and returns how many database snapshots they need to catch up.
+fn catch_up(cluster: &mut Cluster) -> usize {
+    cluster.isolated.clear();
+    for _ in 0..20 {
+        cluster.advance(1000);
+        cluster.run_jobs();
+    }
+
+    let indexes = Vec::from_iter(cluster.nodes.values().map(|node| node.member.applied().index()));
+    assert!(indexes.iter().all(|index| *index == indexes[0]), "{indexes:?}");
+    assert_eq!(cluster.hashes().len(), 1);
+    cluster.snapshots
+}
+
+#[test]
+fn leader_keeps_segments_until_the_absent_member_has_caught_up() {
+    let mut cluster = start(LogRetention::ExtraSegments);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 3000);
+    purge(&mut cluster);
+    assert!(cluster.wal_segments(1).len() > 10);
+    assert!(cluster.node(1).member.raft().storage().bytes() < 100_000);
+
+    assert_eq!(catch_up(&mut cluster), 0);
+
+    write(&mut cluster, 1, 1100);
+    purge(&mut cluster);
+    assert!(cluster.wal_segments(1).len() < 10);
+}
+
+#[test]
+fn entries_of_several_terms_are_sent() {
+    let mut cluster = start(LogRetention::ExtraSegments);
+    cluster.isolated.insert(3);
+
+    write(&mut cluster, 1, 300);
+    move_leader(&mut cluster, 1, 2);
+    write(&mut cluster, 2, 300);
+    move_leader(&mut cluster, 2, 1);
+    write(&mut cluster, 1, 300);
+
+    assert_eq!(catch_up(&mut cluster), 0);
+}
+
+#[test]
+fn leader_that_has_handed_over_and_left_gets_entries() {
+    let mut cluster = start(LogRetention::ExtraSegments);
+    write(&mut cluster, 1, 300);
+    move_leader(&mut cluster, 1, 2);
+    cluster.isolated.insert(1);
+    cluster.handle(2, Input::Unreachable(MemberId(1)));
+
+    write(&mut cluster, 2, 3000);
+    purge(&mut cluster);
+
+    assert_eq!(catch_up(&mut cluster), 0);
+}
+
+#[test]
+fn database_is_sent_when_it_is_smaller_than_the_entries() {
+    let mut cluster = start(LogRetention::ExtraSegments);
+    cluster.isolated.insert(3);
+
+    // These requests are logged, but change nothing.
+    send(&mut cluster, 1, 3000, |_| {
+        let key = vec![7; 300].into();
+        Request::DeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
+    });
+    purge(&mut cluster);
+    assert!(cluster.wal_segments(1).len() < 10);
+
+    assert_eq!(catch_up(&mut cluster), 1);
+}
+
+#[test]
+fn explicit_number_of_entries_is_honored() {
+    let mut cluster = start(LogRetention::Entries);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 4 * CATCHUP_ENTRIES);
+    cluster.advance(1000);
+
+    assert_eq!(catch_up(&mut cluster), 1);
+}
+
+#[test]
+fn explicit_number_of_segments_is_honored() {
+    let mut cluster = start(LogRetention::ExistingSegments);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 3050);
+    purge(&mut cluster);
+    assert!(cluster.wal_segments(1).len() <= MAX_WALS + 1);
+
+    assert_eq!(catch_up(&mut cluster), 1);
+}
+
+#[test]
+fn segments_are_not_kept_on_a_disk_that_is_nearly_full() {
+    let mut cluster = start(LogRetention::ExtraSegments);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 3050);
+    purge(&mut cluster);
+
+    cluster.node(1).disk.inject(disk::Fault::Full(600_000));
+    assert!(matches!(cluster.call(1, put("key")), Ok(Response::Put(_))));
+    write(&mut cluster, 1, 100);
+    purge(&mut cluster);
+
+    assert!(cluster.wal_segments(1).len() <= MAX_WALS + 1);
+}
