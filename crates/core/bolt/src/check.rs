@@ -4,21 +4,39 @@ use crate::db::Inner;
 use crate::page::{BUCKET_FLAG, Meta, Page};
 use crate::view::{DEPTH_MAX, Root, parse_bucket};
 use crate::{Db, Error};
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-struct Walk<'a> {
+/// A function that receives the name of a top-level bucket, and one of its keys with its value.
+pub type PairVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8], Bytes);
+
+/// The bucket to which a page belongs.
+#[derive(Clone, Copy)]
+enum Level<'a> {
+    Root,
+    Top(&'a [u8]),
+    Nested,
+}
+
+struct Walk<'a, 'b> {
     db: &'a Inner,
+    visit: PairVisitor<'b>,
     hwm: u64,
     /// Extents in use, as a map from first page ID to page count.
     used: BTreeMap<u64, u64>,
 }
 
 /// Returns the runs of pages in the tree rooted at `meta`, as `(first page ID, page count)` in
-/// ascending order.
-pub(crate) fn reachable(db: &Inner, meta: &Meta) -> Result<Vec<(u64, u64)>, Error> {
-    let mut walk = Walk { db, hwm: meta.hwm, used: BTreeMap::new() };
-    walk.tree(meta.root, None, None, 0)?;
+/// ascending order. Passes the pairs of each top-level bucket to `visit`, in the order of their
+/// keys.
+pub(crate) fn reachable(
+    db: &Inner,
+    meta: &Meta,
+    visit: PairVisitor<'_>,
+) -> Result<Vec<(u64, u64)>, Error> {
+    let mut walk = Walk { db, visit, hwm: meta.hwm, used: BTreeMap::new() };
+    walk.tree(meta.root, Level::Root, None, None, 0)?;
     Ok(walk.used.into_iter().collect())
 }
 
@@ -63,11 +81,12 @@ pub(crate) fn reachable_only_from(db: &Inner, meta: &Meta, used: &[(u64, u64)]) 
     extents.into_iter().collect()
 }
 
-impl Walk<'_> {
+impl Walk<'_, '_> {
     /// Checks the page at `id`, whose keys must lie in `[low, high)`, and everything below it.
     fn tree(
         &mut self,
         id: u64,
+        level: Level<'_>,
         low: Option<&[u8]>,
         high: Option<&[u8]>,
         depth: usize,
@@ -81,13 +100,13 @@ impl Walk<'_> {
         check_bounds(&page, low, high)?;
 
         if page.is_leaf() {
-            return self.buckets_in(&page, depth);
+            return self.leaf(&page, level, depth);
         }
 
         for i in 0..page.count() {
             let child_low = Some(page.key_slice(i));
             let child_high = if i + 1 < page.count() { Some(page.key_slice(i + 1)) } else { high };
-            self.tree(page.child(i), child_low, child_high, depth + 1)?;
+            self.tree(page.child(i), level, child_low, child_high, depth + 1)?;
         }
         Ok(())
     }
@@ -105,19 +124,27 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn buckets_in(&mut self, page: &Arc<Page>, depth: usize) -> Result<(), Error> {
+    fn leaf(&mut self, page: &Arc<Page>, level: Level<'_>, depth: usize) -> Result<(), Error> {
         if depth > DEPTH_MAX {
             return Err(Error::corrupt(page.id, 0, "buckets are nested too deeply"));
         }
 
         for i in 0..page.count() {
+            if let Level::Top(bucket) = level {
+                (self.visit)(bucket, page.key_slice(i), page.value(i));
+            }
             if page.flags(i) & BUCKET_FLAG == 0 {
                 continue;
             }
+
+            let inner = match level {
+                Level::Root => Level::Top(page.key_slice(i)),
+                Level::Top(_) | Level::Nested => Level::Nested,
+            };
             let (root, _) = parse_bucket(page.id, &page.value(i))?;
             match root {
-                Root::Page(root) => self.tree(root, None, None, depth + 1)?,
-                Root::Inline(inline) => self.buckets_in(&inline, depth + 1)?,
+                Root::Page(root) => self.tree(root, inner, None, None, depth + 1)?,
+                Root::Inline(inline) => self.leaf(&inline, inner, depth + 1)?,
             }
         }
         Ok(())
@@ -157,7 +184,7 @@ impl Db {
             (state.meta, state.free.pages())
         };
 
-        let extents = reachable(&self.0, &meta)?;
+        let extents = reachable(&self.0, &meta, &mut |_, _, _| ())?;
         let used: u64 = extents.iter().map(|(_, len)| len).sum();
         drop(view);
 

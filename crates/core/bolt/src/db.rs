@@ -1,7 +1,7 @@
 //! The database handle: opening the file, reading pages and tracking open views.
 
 use crate::cache::ShardedCache;
-use crate::check::{reachable, reachable_only_from};
+use crate::check::{PairVisitor, reachable, reachable_only_from};
 use crate::checksum::{Checksums, PageChecksums};
 use crate::freelist::Freelist;
 use crate::page::{
@@ -102,7 +102,7 @@ impl Db {
     /// Fails if the file is locked by another process, is not a database or is corrupted, and on
     /// I/O errors.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Db, Error> {
-        let (db, _) = Db::open_with(disk, path, options, &mut |_| None)?;
+        let (db, _) = Db::open_with(disk, path, options, &mut |_| None, &mut |_, _, _| ())?;
         Ok(db)
     }
 
@@ -112,12 +112,14 @@ impl Db {
     /// Also returns whether that freelist was accepted. It is accepted only if every page in use
     /// has a saved checksum, because nothing else shows that the pages are still those that the
     /// caller has seen. Otherwise all pages are read and checked, and the caller must discard
-    /// whatever it has cached about their contents.
+    /// whatever it has cached about their contents. `visit` then receives all pairs, so that the
+    /// caller need not read them again.
     pub fn open_with(
         disk: SharedDisk,
         path: &Path,
         options: Options,
         free_pages: &mut dyn FnMut(CommitId) -> Option<FreePages>,
+        visit: PairVisitor<'_>,
     ) -> Result<(Db, bool), Error> {
         let file = open_file(&disk, path, &options)?;
         let (meta, prev_meta) = read_metas(&*file, path)?;
@@ -161,7 +163,7 @@ impl Db {
         let cached_used = cached_free.map(|free| free.into_used(meta.hwm));
         let (used, is_accepted) = match cached_used {
             Some(used) if db.0.has_checksums_for(&used) => (used, true),
-            _ => (reachable(&db.0, &meta)?, false),
+            _ => (reachable(&db.0, &meta, visit)?, false),
         };
 
         db.rebuild_freelist(used, &meta, prev_meta.as_ref())?;

@@ -34,6 +34,7 @@ mod tx;
 mod view;
 
 pub use allocation::{Allocation, CommitId, FreePages};
+pub use check::PairVisitor;
 pub use checksum::Checksums;
 pub use db::{Db, Options};
 pub use error::Error;

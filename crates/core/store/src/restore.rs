@@ -42,13 +42,20 @@ impl Restore {
         let mut restore = Restore::default();
         let mut revisions = backend.revisions(Rev::default())?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
-            let record = RecordInfo::of(rev, tombstone, &value);
-            let kv = decode_kv(&value)?;
-            restore.add(record, &kv.key, Item::of_record(&record, &kv), LeaseId(kv.lease));
+            restore.add_stored(rev, tombstone, &value)?;
         }
 
         restore.finish_batch();
         Ok(restore)
+    }
+
+    /// Like [`Restore::add`], for a record in the backend's format.
+    pub fn add_stored(&mut self, rev: Rev, tombstone: bool, value: &Bytes) -> Result<(), Error> {
+        let record = RecordInfo::of(rev, tombstone, value);
+        let kv = decode_kv(value)?;
+
+        self.add(record, &kv.key, Item::of_record(&record, &kv), LeaseId(kv.lease));
+        Ok(())
     }
 
     /// Adds the next record. It takes effect with the next [`Restore::finish_batch`].

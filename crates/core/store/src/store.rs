@@ -7,7 +7,7 @@
 //! - The effect of an entry depends only on the entry and the current state.
 
 use crate::applied::Applied;
-use crate::backend::{Backend, Layer, Record};
+use crate::backend::{Backend, Layer, Record, revision_of};
 use crate::capture::{PendingDeltas, PendingWrite, Point, Write};
 use crate::checkpoint::{self, Changes, CheckpointOptions, Checkpointer};
 use crate::compaction::{Compaction, Sweep, SweepLimit, SweepResult};
@@ -212,19 +212,36 @@ impl Store {
     fn open_file(disk: SharedDisk, path: &Path, options: Options) -> Result<Store, Error> {
         // The backend asks for the index checkpoint of its last commit, and decides whether it can
         // be trusted.
-        let mut loaded = None;
+        let loaded = std::cell::Cell::new(None);
         let mut load_checkpoint = |commit| {
             let checkpoint_path = &options.checkpoint.as_ref()?.path;
             let (restore, free, journal) = checkpoint::load(&*disk, checkpoint_path, commit)?;
-            loaded = Some((restore, journal));
+            loaded.set(Some((restore, journal)));
             Some(free)
         };
+
+        // Otherwise it reads all pages, and the key index is built in the same pass.
+        let mut scanned = Ok(Restore::default());
+        let mut scan = |bucket: &[u8], key: &[u8], value: Bytes| {
+            // Two key indexes may not fit in memory.
+            loaded.set(None);
+
+            if let Ok(restore) = &mut scanned
+                && bucket == schema::KEY.as_bytes()
+                && let Err(e) = revision_of(key)
+                    .and_then(|(rev, tombstone)| restore.add_stored(rev, tombstone, &value))
+            {
+                scanned = Err(e);
+            }
+        };
+
+        let bolt_options = bolt_options(&options);
         let (db, is_checkpoint_accepted) =
-            Db::open_with(disk.clone(), path, bolt_options(&options), &mut load_checkpoint)?;
-        if !is_checkpoint_accepted {
-            loaded = None;
-        }
-        let (restore, journal) = loaded.unzip();
+            Db::open_with(disk.clone(), path, bolt_options, &mut load_checkpoint, &mut scan)?;
+        let (restore, journal) = match loaded.into_inner() {
+            Some((restore, journal)) if is_checkpoint_accepted => (Ok(restore), Some(journal)),
+            _ => (scanned, None),
+        };
 
         create_buckets(&db)?;
 
@@ -243,15 +260,18 @@ impl Store {
         let options =
             bolt::Options { read_only: true, unlocked: true, ..bolt_options(&self.options) };
         let db = Db::open(self.disk.clone(), &self.path, options)?;
-        Store::read(self.disk.clone(), &self.path, self.options.clone(), db, None)
+        let restore = Restore::scan(&Backend::new(db.view()));
+        Store::read(self.disk.clone(), &self.path, self.options.clone(), db, restore)
     }
 
+    /// Loads a store whose records have yielded `restore`. An unsupported version is reported
+    /// first, because it explains an unreadable record.
     fn read(
         disk: SharedDisk,
         path: &Path,
         options: Options,
         db: Db,
-        restore: Option<Restore>,
+        restore: Result<Restore, Error>,
     ) -> Result<Store, Error> {
         let backend = Backend::new(db.view());
         let state = Applied {
@@ -310,7 +330,7 @@ impl Store {
         };
 
         store.restore_metadata()?;
-        store.restore_keys(restore)?;
+        store.restore_keys(restore?)?;
         store.restore_digest();
         store.restore_data_digest();
         store.state.flushed = store.state.point();
@@ -479,9 +499,8 @@ impl Store {
         self.state.conf_state = Arc::new(conf);
     }
 
-    /// Restores the key index from `restore`, which a checkpoint provided, or else from the
-    /// records.
-    fn restore_keys(&mut self, restore: Option<Restore>) -> Result<(), Error> {
+    /// Restores the key index from `restore`, which a checkpoint or the records have provided.
+    fn restore_keys(&mut self, mut restore: Restore) -> Result<(), Error> {
         let parse_main = |value: Option<Bytes>| {
             let (rev, _) = schema::parse_revision(&value?)?;
             Some(rev.main)
@@ -490,10 +509,8 @@ impl Store {
         let finished = parse_main(backend.get(schema::META, schema::FINISHED_COMPACTION)?);
         let scheduled = parse_main(backend.get(schema::META, schema::SCHEDULED_COMPACTION)?);
 
-        let Restore { derived, lease_keys, .. } = match restore {
-            Some(restore) => restore,
-            None => Restore::scan(&backend)?,
-        };
+        restore.finish_batch();
+        let Restore { derived, lease_keys, .. } = restore;
         let Derived { keys, records, attached, dropped, revision: last_recorded } = derived;
         self.state.memory_counts = MemoryCounts {
             records: records.iter_from(Rev::default()).count(),

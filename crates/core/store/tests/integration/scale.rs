@@ -299,3 +299,19 @@ fn compacted_range_is_aborted_before_it_exhausts_the_quota() {
 
     assert!(world.store.size() > QUOTA / 2, "the response was aborted early");
 }
+
+/// A member that joins, or takes over from Go etcd, has neither a checkpoint nor page checksums.
+#[test]
+fn first_open_reads_the_database_once() {
+    let World { disk, store, .. } = loaded(2000, Options::default());
+    drop(store);
+
+    let checksums = Some("/db.checksums".into());
+    let options = Options { checksums, cache_bytes: 1 << 20, ..Options::default() };
+    let before = disk.bytes_read();
+    let store = Store::open(disk.shared(), Path::new("/db"), options).unwrap();
+    let read = disk.bytes_read() - before;
+
+    assert!(read < store.size_in_use() as u64 * 5 / 4, "{read} of {}", store.size_in_use());
+    store.verify().and(store.verify_restart()).unwrap();
+}
