@@ -117,14 +117,16 @@ fn comparing_server_with_itself_reports_no_errors() {
 fn cluster_rows_report_their_metrics_without_errors() {
     oxetcd_e2e::long_test!();
     let server = oxetcd_binary().display().to_string();
-    let line = "compare --rows=failover-stop,small-50,snapshot-1 --members=3 --clusters=2 \
-                --round-trip=1ms --pairs=1 --run=60ms --warmup=20ms --server-core=-1 \
+    let line = "compare --rows=failover-stop,return-20,small-50,snapshot-1 --members=3 \
+                --clusters=2 --key-space-size=100 --round-trip=1ms --pairs=1 --run=60ms --warmup=20ms --server-core=-1 \
                 --load-core=-1";
     let args: Vec<&str> = line.split(' ').chain(["--a", &server, "--b", &server]).collect();
 
     let report = text(&bench(&args));
     assert!(!report.contains("**error**"), "{report}");
-    for metric in ["| longest pause ms |", "| wakeups /put |", "| size MB |"] {
+    for metric in
+        ["| longest pause ms |", "| database transfers |", "| wakeups /put |", "| size MB |"]
+    {
         assert!(report.contains(metric), "{report}");
     }
 }

@@ -6,7 +6,7 @@ use crate::args::ParsedArgs;
 use crate::compare::Comparison;
 use crate::compare::disk;
 use crate::compare::measure::RowRunner;
-use crate::compare::rows::{self, ALL, CLUSTER_ROWS, Row, Sizes};
+use crate::compare::rows::{ALL, CLUSTER_ROWS, Row, Sizes};
 use crate::compare::seeds::Seeds;
 use crate::compare::server::{Certs, ServerEnv, ServerSpec};
 use cli::{Flag, Kind};
@@ -131,8 +131,8 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
     let sizes = sizes(parsed);
     let rows = rows(parsed, &sizes)?;
     let env = server_env(parsed)?;
-    if env.members < 3 && rows.iter().any(|row| matches!(row.kind, rows::Kind::Failover { .. })) {
-        return Err("the failover rows need --members 3 or more".into());
+    if env.members < 3 && rows.iter().any(|row| row.kind.needs_three_members()) {
+        return Err("the failover, slow and return rows need --members 3 or more".into());
     }
 
     let _awake = prepare_process(parsed)?;

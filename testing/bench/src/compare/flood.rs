@@ -23,11 +23,32 @@ const LEASE_TTL_SECONDS: i64 = 3600;
 /// The key that the bystander reads, which is also its value.
 const KEY: &str = "bystander";
 
-struct Bystander {
+/// A client that alternates between keepalives and Gets.
+pub(super) struct Bystander {
     lease: Lease,
 }
 
 impl Bystander {
+    /// Creates the bystander's key and lease.
+    pub(super) fn prepare_at(target: &Target) -> io::Result<Arc<Bystander>> {
+        let created = LocalSet::new().block_on(&runner::runtime()?, Bystander::create(target));
+        Ok(Arc::new(created.map_err(into_io_error)?))
+    }
+
+    /// Sends requests for `duration`. Returns the latencies of the keepalives and of the Gets.
+    pub(super) fn run(
+        self: &Arc<Self>,
+        target: &Target,
+        duration: Duration,
+    ) -> io::Result<Vec<Samples>> {
+        let plan = Plan {
+            duration: Some(duration.max(DURATION_MIN)),
+            pace: Pace::OpenLoop { rate: RATE },
+            ..Plan::new(target, 1, IN_FLIGHT)
+        };
+        Ok(runner::run(&plan, self)?.series)
+    }
+
     async fn create(target: &Target) -> Result<Bystander, Failure> {
         let mut conn = Conn::open(target).await?;
         let put = pb::PutRequest { key: KEY.into(), value: KEY.into(), ..Default::default() };
@@ -71,8 +92,7 @@ impl Workload for Bystander {
 /// Runs `flood` beside a bystander that has its own thread and connection. Returns the flood's
 /// outcome, and the bystander's keepalive and Get latencies in that order.
 pub fn run(flood: &watch::Plan) -> io::Result<(watch::Outcome, Vec<Samples>)> {
-    let created = LocalSet::new().block_on(&runner::runtime()?, Bystander::create(&flood.target));
-    let bystander = Arc::new(created.map_err(into_io_error)?);
+    let bystander = Bystander::prepare_at(&flood.target)?;
     let mut control = Control::open(&flood.target).map_err(into_io_error)?;
     let idle = control.revision().map_err(into_io_error)?;
     std::thread::scope(|scope| {
@@ -82,12 +102,7 @@ pub fn run(flood: &watch::Plan) -> io::Result<(watch::Outcome, Vec<Samples>)> {
             std::thread::sleep(Duration::from_millis(1));
         }
         let remaining = flood.duration.saturating_sub(start.elapsed());
-        let plan = Plan {
-            duration: Some(remaining.max(DURATION_MIN)),
-            pace: Pace::OpenLoop { rate: RATE },
-            ..Plan::new(&flood.target, 1, IN_FLIGHT)
-        };
-        let series = runner::run(&plan, &bystander)?.series;
+        let series = bystander.run(&flood.target, remaining)?;
         let outcome = flooding.join().map_err(|_| io::Error::other("the flood panicked"))??;
         Ok((outcome, series))
     })

@@ -4,7 +4,7 @@ use super::background::{self, BackgroundLoad, BackgroundStats};
 use super::rows::{Dataset, Kind, REFERENCE_CLIENTS, Row, Sizes};
 use super::seeds::Seeds;
 use super::server::{RunningServer, ServerEnv, ServerSpec};
-use super::{failover, flood, small, snapshot};
+use super::{absence, failover, flood, slow_disk, small, snapshot};
 use crate::control::Control;
 use crate::keys::Random;
 use crate::pacer::Pace;
@@ -222,6 +222,13 @@ impl RowRunner {
             Kind::OpenLoop { background } => self.measure_open_loop(row, &server, background),
             Kind::Failover { signal } => {
                 failover::measure(&server, signal, self.warmup, self.duration)
+            }
+            Kind::SlowDisk { is_leader, delay_ms } => {
+                let delay = Duration::from_millis(delay_ms.into());
+                slow_disk::measure(&server, is_leader, delay, self.warmup, self.duration)
+            }
+            Kind::Return { puts } => {
+                absence::measure(&mut server, puts.into(), self.sizes.keys, self.sizes.value)
             }
             Kind::Small { rate } => self.measure_small(row, spec, server, rate),
             Kind::Snapshot { megabytes } => snapshot::measure(&server, megabytes, self.warmup),

@@ -1,6 +1,7 @@
 //! Compares two servers. Each benchmark (a row of the result table) runs alternately against both,
 //! one server at a time, each in its own data directory.
 
+mod absence;
 pub mod background;
 pub mod copy;
 pub mod disk;
@@ -11,6 +12,7 @@ pub mod relay;
 pub mod rows;
 pub mod seeds;
 pub mod server;
+mod slow_disk;
 mod small;
 mod snapshot;
 pub mod table;

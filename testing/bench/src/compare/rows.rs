@@ -40,8 +40,19 @@ pub const ALL: [&str; 31] = [
 ];
 
 /// The benchmarks that are meant for three members, and that `--rows all` therefore omits.
-pub const CLUSTER_ROWS: [&str; 6] =
-    ["failover-kill", "failover-term", "failover-stop", "small-idle", "small-100", "snapshot-130"];
+pub const CLUSTER_ROWS: [&str; 11] = [
+    "failover-kill",
+    "failover-term",
+    "failover-stop",
+    "slow-follower-200",
+    "slow-leader-200",
+    "slow-follower-5000",
+    "slow-leader-5000",
+    "return-6000",
+    "small-idle",
+    "small-100",
+    "snapshot-130",
+];
 
 /// Size parameters shared by all benchmarks.
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +107,15 @@ pub enum Kind {
     Failover {
         signal: Signal,
     },
+    /// Requests at the leader or a follower, each of whose syncs is delayed by `delay_ms`.
+    SlowDisk {
+        is_leader: bool,
+        delay_ms: u32,
+    },
+    /// The return of a follower that has missed `puts` puts.
+    Return {
+        puts: u32,
+    },
     /// Clusters with little data, each of which receives `rate` puts per second, possibly 0.
     Small {
         rate: u32,
@@ -104,6 +124,13 @@ pub enum Kind {
     Snapshot {
         megabytes: u32,
     },
+}
+
+impl Kind {
+    /// Returns whether the other members must form a quorum without one.
+    pub fn needs_three_members(self) -> bool {
+        matches!(self, Kind::Failover { .. } | Kind::SlowDisk { .. } | Kind::Return { .. })
+    }
 }
 
 /// The data that is loaded into a server before a benchmark starts.
@@ -143,6 +170,11 @@ impl Row {
             ("failover", "kill") => return row(Kind::Failover { signal: Signal::KILL }, 1),
             ("failover", "term") => return row(Kind::Failover { signal: Signal::TERM }, 1),
             ("failover", "stop") => return row(Kind::Failover { signal: Signal::STOP }, 1),
+            ("slow-follower" | "slow-leader", _) => {
+                let is_leader = start == "slow-leader";
+                return row(Kind::SlowDisk { is_leader, delay_ms: number? }, 1);
+            }
+            ("return", _) => return row(Kind::Return { puts: number? }, 1),
             ("small", "idle") => return row(Kind::Small { rate: 0 }, 0),
             ("small", _) => return row(Kind::Small { rate: number? }, SMALL_CLIENTS),
             ("snapshot", _) => return row(Kind::Snapshot { megabytes: number? }, 1),
@@ -173,12 +205,16 @@ impl Row {
     pub fn dataset(&self, sizes: &Sizes) -> Option<Dataset> {
         let history = match self.kind {
             Kind::OpenLoop { background } => background.map_or(0, BackgroundLoad::history),
-            Kind::Put { single: false } | Kind::Range { .. } | Kind::TxnMixed => 0,
+            Kind::Put { single: false }
+            | Kind::Range { .. }
+            | Kind::TxnMixed
+            | Kind::Return { .. } => 0,
             Kind::Put { single: true }
             | Kind::Lease
             | Kind::Watch { .. }
             | Kind::Flood
             | Kind::Failover { .. }
+            | Kind::SlowDisk { .. }
             | Kind::Small { .. }
             | Kind::Snapshot { .. }
             | Kind::Load => {

@@ -231,6 +231,20 @@ impl RunningServer {
         self.launch()
     }
 
+    /// Stops the member with the index `member`.
+    pub fn stop_member(&mut self, member: usize) {
+        terminate(&mut self.children[member]);
+    }
+
+    /// Starts a stopped member again. Returns the time until it serves a linearizable read.
+    pub fn start_member(&mut self, member: usize) -> io::Result<Duration> {
+        let started = Instant::now();
+        let mut command = self.command(member)?;
+        self.children[member] = affinity::with_affinity(self.env.core, || command.spawn())?;
+
+        self.wait_for_read(member, started)
+    }
+
     fn launch(&mut self) -> io::Result<()> {
         let round_trip = self.env.round_trip;
         if !round_trip.is_zero() {
@@ -314,7 +328,8 @@ impl RunningServer {
         std::fs::read_to_string(self.dir.path().join(format!("m{member}.log"))).unwrap_or_default()
     }
 
-    fn data_dir(&self, member: usize) -> PathBuf {
+    /// Returns the data directory of the member with the index `member`.
+    pub fn data_dir(&self, member: usize) -> PathBuf {
         self.dir.path().join(format!("m{member}"))
     }
 

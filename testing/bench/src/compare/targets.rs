@@ -1,9 +1,10 @@
 //! oxetcd's performance targets, expressed as bounds on a metric of the first server or on its
 //! ratio to the same metric of the second server.
 
+use super::absence::TRANSFERS;
 use super::failover::PAUSE;
 use super::measure::{
-    BACKGROUND_RATE, GET, KEEPALIVE, LAG_P99, P50, P99, PUT_P99_TO_BASELINE, RATE,
+    BACKGROUND_RATE, GET, KEEPALIVE, LAG_P99, P50, P99, PUT_P99, PUT_P99_TO_BASELINE, RATE,
     RATE_TO_REFERENCE, RESTART, RSS_ANON, RSS_ANON_RESTARTED, RunStats, SERVER_CPU, STOLEN,
 };
 use super::server::ServerEnv;
@@ -95,9 +96,16 @@ const CLUSTER_TARGETS: &[Target] = &[
     SNAPSHOT,
 ];
 
+const SLOW_DISKS: &[&str] =
+    &["slow-follower-200", "slow-leader-200", "slow-follower-5000", "slow-leader-5000"];
+
 /// Performance targets for a cluster of `--a` servers alone.
 const CLUSTER_LIMITS: &[Target] = &[
     (&["failover-kill"], PAUSE, AtMost(150.0)),
+    (SLOW_DISKS, PUT_P99, AtMost(20.0)),
+    (SLOW_DISKS, GET[1], AtMost(20.0)),
+    (SLOW_DISKS, LAG_P99, AtMost(20.0)),
+    (&["return-6000"], TRANSFERS, AtMost(0.0)),
     (&["small-idle"], CPU, AtMost(3.0)),
     (&["small-idle"], RSS_ANON, AtMost(16.0)),
     (&["small-idle"], THREADS, AtMost(20.0)),
