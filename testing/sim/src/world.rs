@@ -176,8 +176,9 @@ struct World {
     flush_job: Option<Box<FlushJob>>,
     flush_done: Option<FlushDone>,
     /// The model state when the latest backend job was created, which is what the database file
-    /// contains once that job completes.
-    model_at_flush: Model,
+    /// contains once that job completes. It is unknown if the job began between two syncs of one
+    /// step, both of which committed entries.
+    model_at_flush: Option<Model>,
     /// The model with all acknowledged operations applied.
     model: Model,
     clocks: LeaseClocks,
@@ -251,7 +252,7 @@ impl World {
             wal: None,
             flush_job: None,
             flush_done: None,
-            model_at_flush: Model::default(),
+            model_at_flush: None,
             model: Model::default(),
             clocks: LeaseClocks::default(),
             pending: VecDeque::new(),

@@ -310,7 +310,7 @@ impl<T: Responder> Member<T> {
         self.stall_behind_copies();
 
         self.backpressure.update_apply_backlog(apply_gap);
-        if self.is_pipelined() || self.out.wal_tasks.is_empty() {
+        if self.is_pipelined() || self.space.wal_inflight_bytes() == 0 {
             self.backpressure.begin_batch(self.is_pipelined());
         }
     }

@@ -11,8 +11,10 @@
 
 mod bypass;
 mod sync;
+mod turns;
 
 pub use bypass::{BypassReceiver, BypassSender, bypass};
+pub use turns::{Machine, Turns};
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -76,12 +76,11 @@ async fn sixteen_threads_per_stage_deliver_every_event_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_member_pipelines_only_with_enough_cpus() {
-    for (cpus, wal_threads) in [(3, 0), (4, 1)] {
+async fn single_member_keeps_its_writes_with_and_without_a_pipeline() {
+    for cpus in [3, 4] {
         let dir = TempDir::for_cluster("pipeline");
         let mut cluster = start(&dir, 1, cpus);
         let revision = cluster.put(0, "k").await.unwrap();
-        assert_eq!(threads(&cluster, "wal-writer"), wal_threads);
 
         cluster.kill(0);
         cluster.start(0);

@@ -18,8 +18,10 @@ const PINS_MAX: usize = 3;
 pub(super) struct DbSnapshotTransfer {
     snapshot: bolt::DbSnapshot,
     bytes: Vec<u8>,
-    /// The state that the database snapshot must contain.
-    model: Model,
+    /// The revision of the request, which the database snapshot must include.
+    min_revision: i64,
+    /// The state that the database snapshot must contain, if it is known.
+    model: Option<Model>,
 }
 
 /// A past state that a reader still holds, with the model at that time.
@@ -35,12 +37,6 @@ impl World {
         let Some(Call::Snapshot { revision }) = self.calls.remove(&call_id) else {
             return Err(format!("database snapshot for unknown request {call_id}"));
         };
-        if self.model_at_flush.revision < revision {
-            return Err(format!(
-                "database snapshot {call_id} must include revision {revision}, but is at {}",
-                self.model_at_flush.revision
-            ));
-        }
 
         let member = self.member.as_ref().ok_or("the member is not running")?;
         let snapshot = member.applied().db_snapshot();
@@ -49,6 +45,7 @@ impl World {
         self.db_snapshots.push(DbSnapshotTransfer {
             snapshot,
             bytes: Vec::new(),
+            min_revision: revision,
             model: self.model_at_flush.clone(),
         });
         Ok(())
@@ -127,11 +124,19 @@ impl World {
     /// Opens a downloaded database snapshot with the production store and compares it with the
     /// model.
     fn check_db_snapshot(&mut self, transfer: DbSnapshotTransfer) -> Result<(), String> {
-        let DbSnapshotTransfer { bytes, model, .. } = transfer;
-        self.report.db_snapshots += 1;
-        self.log_event(|| format!("snapshot of revision {} is complete", model.revision));
-
+        let DbSnapshotTransfer { bytes, min_revision, model, .. } = transfer;
         let applied = db_snapshot::open(&bytes, self.store_options())?;
+        let revision = applied.revision();
+        self.log_event(|| format!("snapshot of revision {revision} is complete"));
+
+        if revision.0 < min_revision {
+            return Err(format!(
+                "a database snapshot must include revision {min_revision}, but is at {revision}"
+            ));
+        }
+
+        let Some(model) = model else { return Ok(()) };
+        self.report.db_snapshots += 1;
         db_snapshot::check(&applied, &model)
     }
 

@@ -4,6 +4,7 @@ use super::requests::Call;
 use super::{MEMBER_ID, TIMEOUT_MS, World};
 use crate::ops::Op;
 use crate::verify::{self, Observation, Outcome};
+use api::LogIndex;
 use member::{Fatal, Input, Member, Output, Response, WalWriter};
 use std::collections::BTreeMap;
 use store::{Applied, Change};
@@ -21,8 +22,9 @@ impl World {
         let (Some(member), Some(wal)) = (&mut self.member, &mut self.wal) else {
             return Err("the member is not running".into());
         };
+        let index_before = member.applied().index();
         match step_with_inline_wal(member, wal, self.now_ms) {
-            Ok(outputs) => self.check_outputs(outputs),
+            Ok(outputs) => self.check_outputs(index_before, outputs),
             Err(e) => self.on_fatal_error(&e),
         }
     }
@@ -48,8 +50,13 @@ impl World {
         }
     }
 
-    /// Checks the `outputs` of one step against the model, and delivers them.
-    fn check_outputs(&mut self, mut outputs: Vec<Output<u64>>) -> Result<(), String> {
+    /// Checks the `outputs` of a step that began at `index_before` against the model, and delivers
+    /// them.
+    fn check_outputs(
+        &mut self,
+        index_before: LogIndex,
+        mut outputs: Vec<Output<u64>>,
+    ) -> Result<(), String> {
         let Some(member) = &mut self.member else { return Err("the member is not running".into()) };
         let newest = member.applied().clone();
         let changes = self.match_responses(&mut outputs)?;
@@ -58,7 +65,7 @@ impl World {
         let pending: Vec<_> = self.pending.drain(..).collect();
         let observed = self.observe(&newest, changes);
         let leases_before = self.model.lease_ids();
-        self.model = match verify::find_execution(&self.model, &pending, &observed) {
+        let model = match verify::find_execution(&self.model, &pending, &observed) {
             Ok((model, _)) => model,
             // The member's state cannot be read because the disk crashed. Keep the pending
             // operations and their responses, to check them against the state recovered after the
@@ -69,6 +76,7 @@ impl World {
             }
             Err(e) => return Err(e),
         };
+        let model_before = std::mem::replace(&mut self.model, model);
 
         // Account for the leases that have ended, and check that no other should have.
         let ended_leases = leases_before.iter().filter(|id| self.model.lease(**id).is_none());
@@ -90,9 +98,18 @@ impl World {
         // A read can crash the member, and the remaining outputs are lost with it.
         let crashes = self.report.crashes;
         for output in outputs {
-            if self.report.crashes == crashes {
-                self.deliver(output)?;
+            if self.report.crashes != crashes {
+                break;
             }
+
+            if let Output::Flush(job) = &output {
+                self.model_at_flush = match job.index() {
+                    index if index == newest.index() => Some(self.model.clone()),
+                    index if index == index_before => Some(model_before.clone()),
+                    _ => None,
+                };
+            }
+            self.deliver(output)?;
         }
 
         if let (Some(streams), Some(member)) = (&mut self.streams, &self.member) {
@@ -176,7 +193,6 @@ impl World {
                 }
 
                 self.flush_job = Some(job);
-                self.model_at_flush = self.model.clone();
                 Ok(())
             }
             Output::Snapshot { responder: call_id } => self.begin_db_snapshot(call_id),
@@ -227,8 +243,7 @@ fn header_revision(response: &Response) -> Option<i64> {
     header.as_ref().map(|h| h.revision)
 }
 
-/// Steps the member and syncs its WAL in turn until no WAL tasks remain, as the runtime does for a
-/// single member.
+/// Steps the member and syncs its WAL in turn until no WAL tasks remain.
 fn step_with_inline_wal(
     member: &mut Member<u64>,
     wal: &mut WalWriter,

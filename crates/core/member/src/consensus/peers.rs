@@ -323,9 +323,8 @@ impl<T> Member<T> {
         context!(self).has_peers()
     }
 
-    /// Returns whether the WAL writer and apply run on their own threads. With peers they must,
-    /// because a slow sync or apply would delay heartbeats. A member that loses its last peer keeps
-    /// its WAL thread even if this returns `false`.
+    /// Returns whether entries are applied by a separate job, and not within a step. With peers
+    /// they must be, because a slow entry would delay heartbeats.
     pub fn is_pipelined(&self) -> bool {
         self.config.tuning.pipelines_alone || self.has_peers()
     }

@@ -85,6 +85,7 @@ impl<T> Member<T> {
         self.space.on_wal_synced(&done);
         if done.appended_bytes > 0 {
             self.backpressure.on_synced(done.duration_ms);
+            self.backpressure.begin_batch(self.is_pipelined());
             self.raft_snapshots.on_appended(done.appended_bytes);
         }
         if done.has_retired_segment {

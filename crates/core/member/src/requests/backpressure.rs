@@ -12,7 +12,7 @@
 //! etcd's limit on unapplied entries and fail the next requests, so they are released at the rate
 //! of apply. Likewise, when a cluster commits many entries at once, writes wait here instead of
 //! being rejected. Delayed writes wait in a queue per client, and the clients are served in
-//! rotation. An unpipelined member syncs and applies on its consensus thread, so it also limits
+//! rotation. An unpipelined member syncs and applies on one thread, so it also limits
 //! the size of a batch. A flood of writes then waits here, where reads and keepalives can pass it.
 //!
 //! The leader does not know how fast its followers' backends are. A follower that reaches its

@@ -30,12 +30,7 @@ impl<T> Member<T> {
     pub(crate) fn maybe_start_job(&mut self) {
         let Some(store) = self.apply.idle_store() else { return };
 
-        // An unpipelined member first waits for queued WAL tasks, so that the flush includes the
-        // entries about to be applied. In a pipeline the WAL may never be idle. An urgent flush
-        // does not wait either, because expiring leases can keep the WAL busy indefinitely.
-        let is_apply_imminent = !self.is_pipelined() && !self.out.wal_tasks.is_empty();
-        let is_urgent = self.apply.needs_flush(self.config.max_unwritten_bytes);
-        if self.writer.is_busy() || (is_apply_imminent && !is_urgent) {
+        if self.writer.is_busy() {
             return;
         }
 

@@ -1,6 +1,6 @@
 //! The apply thread, which applies committed entries while the core thread keeps running raft.
 
-use super::idle_core::IdleCore;
+use super::stepping::Stepper;
 use crate::runtime::process::lifecycle::Lifecycle;
 use crate::runtime::process::threads::spawn;
 use crate::runtime::state::inbox::Message;
@@ -12,7 +12,7 @@ use std::time::Instant;
 ///
 /// # Errors
 /// The thread could not be spawned.
-pub fn start(core: IdleCore, lifecycle: Lifecycle) -> Result<Sender<Box<ApplyJob>>, Fatal> {
+pub fn start(stepper: Stepper, lifecycle: Lifecycle) -> Result<Sender<Box<ApplyJob>>, Fatal> {
     let (sender, jobs) = queue::<Box<ApplyJob>>(1);
 
     spawn("apply", move || {
@@ -21,7 +21,7 @@ pub fn start(core: IdleCore, lifecycle: Lifecycle) -> Result<Sender<Box<ApplyJob
             match job.run() {
                 Ok(done) => {
                     let applied = Message::Applied(Box::new(done), started.elapsed());
-                    core.complete(applied);
+                    stepper.deliver_from_apply(applied);
                 }
                 Err(e) => {
                     lifecycle.fail(e);

@@ -1,25 +1,23 @@
-//! The core thread, which runs consensus. It feeds inputs to the [`Member`] and passes the effects
-//! to other threads; the member makes all decisions. Requests that arrive during one WAL sync share
-//! the next one.
+//! The core, which runs consensus. It feeds inputs to the [`Member`] and passes the effects to other
+//! threads; the member makes all decisions. `stepping.rs` says which thread runs it.
 
-use super::idle_core::{IdleCore, Load};
-use super::standby::Standby;
-use super::wal_thread::{WalHandle, WalQueue};
+use super::load::Load;
+use super::stepping::Stepper;
+use super::wal_thread::WalThread;
 use crate::runtime::observation::member_metrics::{MetricsRecorder, report_limit};
 use crate::runtime::peers::forward::Forwarder;
 use crate::runtime::peers::transport::{PeerEvent, Peers};
 use crate::runtime::process::clock::Clock;
 use crate::runtime::process::lifecycle::{Host, Phase};
-use crate::runtime::process::pending_io::as_wal_writer;
 use crate::runtime::process::watchdog;
 use crate::runtime::reads::readers::{Job, Readers};
 use crate::runtime::reads::reply_batcher::ReplyBatcher;
 use crate::runtime::state::inbox::{Inbox, Message};
 use crate::runtime::state::responder::Responder;
 use crate::runtime::state::shared::Shared;
+use crate::runtime::state::wal_queue::WalQueue;
 use api::MemberId;
-use member::{Effects, Fatal, Input, IoProgress, Member, Output, Verify, WalSynced, WalTask};
-use parking_lot::{Mutex, MutexGuard};
+use member::{Effects, Fatal, Input, IoProgress, Member, Output, Verify};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
@@ -27,19 +25,16 @@ use tracing::{info, warn};
 /// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit,
 /// but few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
-/// Maximum number of steps between two batches of inputs.
-const STEPS_MAX: usize = 4;
 /// Minimum time between two updates of the status that peers fetch. A peer thread serves it from
 /// a copy, so that requests for it cannot load the core thread.
 const PEER_STATUS_INTERVAL_MS: u64 = 50;
 /// How long a member keeps running after it is removed from the cluster.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 
-/// The core thread's state: the member, and the channels to which its outputs are dispatched.
+/// The member, and the channels to which its outputs are dispatched.
 pub struct Core {
     pub member: Member<Responder>,
-    /// Tasks that have not been passed to the WAL writer yet.
-    pub wal_tasks: Vec<WalTask>,
+    pub wal: WalQueue,
     pub peers: Peers,
     pub forwarder: Forwarder,
     pub inbox: queue::Receiver<Message>,
@@ -63,43 +58,48 @@ pub struct Core {
     pub stop_grpc_on_defrag: bool,
     /// The `ETCD_VERIFY` checks to run at shutdown.
     pub verify: Verify,
-    /// Set while other threads may step the member; see the module `idle_core`.
-    pub idle: Option<Idle>,
-    pub idle_core: IdleCore,
+    /// Whether the last step may have left messages in `inbox`.
+    pub is_batch_full: bool,
     pub load: Load,
     /// The member's `tracing` span, which peer threads lack.
     pub span: tracing::Span,
 }
 
-/// What the sleeping core thread leaves for a thread that steps in its place.
-pub struct Idle {
-    /// When the core thread wakes by itself, on the runtime's clock.
-    until_ms: u64,
-    wal: WalQueue,
+impl queue::Machine for Core {
+    /// After an error or a panic, the member is marked as failed and takes no further step.
+    fn step(&mut self) {
+        self.run_guarded(Core::iterate);
+    }
+
+    fn prepare_to_wait(&mut self) -> Option<Instant> {
+        if !self.is_running() {
+            return None;
+        }
+
+        // Let network threads serve linearizable reads directly only while the member is waiting
+        // for input. One that is stuck in a step must not appear to be serving.
+        self.shared.status.set_can_read_locally(self.member.can_skip_read_index());
+
+        let may_wait = self.peers.prepare_to_wait() && !self.is_batch_full;
+        Some(self.clock.instant_at(if may_wait { self.member.next_tick_ms() } else { 0 }))
+    }
 }
 
 impl Core {
     /// Runs the member until a shutdown completes. After a fatal error, it exits without flushing.
-    pub fn run(self, mut wal: WalHandle) {
+    pub fn run(mut self, stepper: &Stepper, wal: WalThread) {
         let shared = self.shared.clone();
-        let lifecycle = &shared.lifecycle;
-        let idle_core = self.idle_core.clone();
-        let core = Arc::new(Mutex::new(self));
+        let inbox = self.inbox.clone();
 
-        let attachment = idle_core.attach(&core);
-        shared.status.watchdog.attach();
-        if let Err(e) = Core::event_loop(&core, &mut wal) {
-            lifecycle.fail(e);
-        }
-        shared.status.watchdog.detach();
-        drop(attachment);
+        self.run_guarded(Core::start);
+        let mut core = stepper.run(self, &inbox);
+        drop(inbox);
 
-        let mut core = Arc::into_inner(core).expect("no other thread has access").into_inner();
         let backup = core.backup.take();
-        if lifecycle.phase() == Phase::Failed {
+        if core.has_failed() {
             drop((core, wal));
         } else if let Err(e) = core.close(wal) {
-            lifecycle.fail(e);
+            shared.lifecycle.fail(e);
         }
 
         if let Some(backup) = backup {
@@ -108,51 +108,35 @@ impl Core {
         shared.status.set_leader(MemberId::NONE);
     }
 
-    fn event_loop(lock: &Arc<Mutex<Core>>, wal: &mut WalHandle) -> Result<(), Fatal> {
-        let standby = Standby::start(lock)?;
-        let mut core = lock.lock();
-        core.start();
-
-        while core.is_running() {
-            if core.wal_tasks.is_empty() {
-                Core::sleep(&mut core, wal);
-            }
-            if core.has_failed() {
-                break;
-            }
-
-            let started = Instant::now();
-            let now = core.handle_inputs()?;
-            if core.has_failed() {
-                break;
-            }
-
-            // Step again after a sync on this thread, but only a few times. Expiring leases cause
-            // one sync after another, which must not keep out keepalives and finished jobs.
-            for _ in 0..STEPS_MAX {
-                core.step(now)?;
-                let Some(done) = Core::write_wal(&mut core, wal, &standby)? else { break };
-                if core.has_failed() {
-                    return Ok(());
-                }
-                core.member.handle(now, Input::WalSynced(Box::new(done)))?;
-            }
-            core.publish_status();
-            core.load.record(started, Instant::now());
+    /// Runs `work` under the watchdog, unless the member has stopped. Its failure stops the member.
+    fn run_guarded(&mut self, work: fn(&mut Core) -> Result<(), Fatal>) {
+        if !self.is_running() {
+            return;
         }
-        Ok(())
+
+        let shared = self.shared.clone();
+        let _entered = self.span.clone().entered();
+        shared.status.set_can_read_locally(false);
+
+        shared.status.watchdog.attach();
+        shared.lifecycle.fail_on_panic(|| {
+            if let Err(error) = work(self) {
+                shared.lifecycle.fail(error);
+            }
+        });
+        shared.status.watchdog.detach();
     }
 
-    fn start(&mut self) {
+    fn start(&mut self) -> Result<(), Fatal> {
         // Publish metrics before announcing readiness, because reads can be served before the first
         // step.
         self.recorder.publish_status(&self.member, &self.shared.stats);
         let startup = self.member.take_effects();
-        self.dispatch(startup);
+        self.dispatch(startup)
     }
 
     /// Returns whether the member has neither stopped nor failed.
-    pub fn is_running(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.member.is_stopped() && !self.has_failed()
     }
 
@@ -160,118 +144,29 @@ impl Core {
         self.shared.lifecycle.phase() == Phase::Failed
     }
 
-    /// Waits for input or for the member's next timer. Other threads may step the member meanwhile.
-    fn sleep(core: &mut MutexGuard<Core>, wal: &WalHandle) {
-        let until_ms = core.prepare_to_wait();
-        let timeout = core.time_until(until_ms);
-        let inbox = core.inbox.clone();
-
-        core.idle = wal.queue().map(|wal| Idle { until_ms, wal });
-        watchdog::pause(|| MutexGuard::unlocked(core, || inbox.wait_timeout(timeout)));
-        core.idle = None;
-        core.shared.status.set_can_read_locally(false);
-    }
-
-    /// Runs one iteration of the event loop in place of the sleeping core thread. Returns `false`
-    /// if the work is for that thread.
-    pub fn step_if_idle(&mut self) -> bool {
-        let Some(Idle { until_ms, wal }) = &self.idle else { return false };
-
-        // Timers measure the disk and compact, and an unpipelined step applies entries.
-        let may_take_long = self.clock.now_ms() >= *until_ms || !self.member.is_pipelined();
-        if may_take_long || self.load.is_busy() || !self.is_running() {
-            return false;
-        }
-
-        let until_ms = *until_ms;
-        let wal = wal.clone();
-        let _entered = self.span.clone().entered();
-
-        self.shared.status.watchdog.attach();
-        self.step_on_other_thread(Some(&wal));
-        self.shared.status.watchdog.detach();
-
-        // Wake the core thread if it would now sleep past its next timer or input, or if this step
-        // has removed the last peer, after which only that thread can start the next flush.
-        let has_work =
-            !self.is_running() || !self.member.is_pipelined() || self.prepare_to_wait() < until_ms;
-        if has_work || !self.inbox.is_empty() {
-            self.idle = None;
-            let _ = self.inbox_sender.send(Message::Wake);
-        }
-        true
-    }
-
-    /// Waits for input, and handles it while the core thread is busy with the WAL.
-    pub fn step_without_wal(&mut self) {
-        let until_ms = self.prepare_to_wait();
-        self.inbox.wait_timeout(self.time_until(until_ms));
-
-        self.step_on_other_thread(None);
-    }
-
-    /// Handles the queued inputs and steps once. After an error or a panic, the member is marked as
-    /// failed before the core thread gets it back.
-    fn step_on_other_thread(&mut self, wal: Option<&WalQueue>) {
-        self.shared.status.set_can_read_locally(false);
-
-        let lifecycle = self.shared.lifecycle.clone();
-        lifecycle.fail_on_panic(|| {
-            if let Err(error) = self.step_once(wal) {
-                lifecycle.fail(error);
-            }
-        });
-    }
-
-    fn step_once(&mut self, wal: Option<&WalQueue>) -> Result<(), Fatal> {
+    /// Runs one iteration of the event loop.
+    fn iterate(&mut self) -> Result<(), Fatal> {
         let started = Instant::now();
         let now = self.handle_inputs()?;
         if self.has_failed() {
             return Ok(());
         }
 
-        self.step(now)?;
-        if let Some(wal) = wal {
-            wal.push(std::mem::take(&mut self.wal_tasks))?;
-        }
+        let effects = self.step_member(now)?;
+        self.dispatch(effects)?;
 
         self.publish_status();
         self.load.record(started, Instant::now());
         Ok(())
     }
 
-    /// Passes the queued tasks to the WAL writer. Returns their result if it runs on this thread.
-    fn write_wal(
-        core: &mut MutexGuard<Core>,
-        wal: &mut WalHandle,
-        standby: &Standby,
-    ) -> Result<Option<WalSynced>, Fatal> {
-        let tasks = std::mem::take(&mut core.wal_tasks);
-        if core.member.is_pipelined() {
-            wal.spawn_thread(&core.idle_core, &core.shared.lifecycle)?;
-            return wal.submit(tasks);
-        }
-        if tasks.is_empty() {
-            return Ok(None);
-        }
-
-        let sync = || as_wal_writer(|| wal.submit(tasks));
-        let done = watchdog::pause(|| standby.cover(core, sync))?;
-
-        // A member that has lost its last peer keeps its WAL thread. Without a pipeline, the next
-        // flush and the next batch wait for the result of every task, even of a `WalTask::Commit`.
-        wal.wake_thread();
-        Ok(done)
-    }
-
     /// Stops the transport, flushes the backend, closes the WAL and fails the pending requests.
-    fn close(self, mut wal: WalHandle) -> Result<(), Fatal> {
-        let Core { member, wal_tasks, peers, inbox, verify, shared, .. } = self;
+    fn close(self, wal: WalThread) -> Result<(), Fatal> {
+        let Core { member, peers, inbox, verify, shared, .. } = self;
         drop(peers);
         // Drop the inbox, so that further requests fail immediately.
         drop(inbox);
 
-        wal.submit(wal_tasks)?;
         let mut outputs = Vec::new();
         member.stop_and_verify(wal.into_writer()?, verify, &mut outputs)?;
         for output in outputs {
@@ -329,7 +224,9 @@ impl Core {
             self.handle_peer_event(now, event)?;
         }
 
+        let mut count = 0;
         for message in self.inbox.try_iter().take(BATCH_MAX) {
+            count += 1;
             match message {
                 Message::Input(input) if input.depends_on_active_peers() => {
                     let active = self.peers.active_since_ms(now);
@@ -345,22 +242,8 @@ impl Core {
             }
         }
 
+        self.is_batch_full = count == BATCH_MAX;
         Ok(now)
-    }
-
-    /// Returns until when the member may wait for a message: until its next timer, or not at all if
-    /// peer events are queued.
-    fn prepare_to_wait(&self) -> u64 {
-        // Let network threads serve linearizable reads directly only while the member is waiting
-        // for input. A core thread that is blocked on its disk must not appear to be serving.
-        self.shared.status.set_can_read_locally(self.member.can_skip_read_index());
-
-        let may_wait = self.peers.prepare_to_wait();
-        if may_wait { self.member.next_tick_ms() } else { 0 }
-    }
-
-    fn time_until(&self, at_ms: u64) -> Duration {
-        Duration::from_millis(at_ms.saturating_sub(self.clock.now_ms()))
     }
 
     fn handle_peer_event(&mut self, now: u64, event: PeerEvent) -> Result<(), Fatal> {
@@ -416,8 +299,8 @@ impl Core {
         self.shared.status.set_may_block(!self.member.is_pipelined());
     }
 
-    /// Steps the member and dispatches its effects.
-    fn step(&mut self, now: u64) -> Result<(), Fatal> {
+    /// Steps the member, and records how long that took.
+    fn step_member(&mut self, now: u64) -> Result<Effects<Responder>, Fatal> {
         let started = Instant::now();
         let compacts = self.member.compacts_at(now);
         let applies_inline = !self.member.is_pipelined();
@@ -440,18 +323,18 @@ impl Core {
             self.shared.scheduler.charge(took, started + took);
         }
 
-        self.dispatch(effects);
-        Ok(())
+        Ok(effects)
     }
 
-    /// Carries out a step's effects, and queues its WAL tasks.
-    fn dispatch(&mut self, effects: Effects<Responder>) {
+    /// Carries out a step's effects.
+    fn dispatch(&mut self, effects: Effects<Responder>) -> Result<(), Fatal> {
         self.peers.send(effects.messages);
+        self.wal.push(effects.wal_tasks)?;
 
         // Update the health status before a client learns that its defragmentation has finished.
         self.update_health();
         self.deliver(effects.outputs);
-        self.wal_tasks.extend(effects.wal_tasks);
+        Ok(())
     }
 
     /// Makes the member's current status visible to the other threads.

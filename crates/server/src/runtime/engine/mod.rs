@@ -3,6 +3,6 @@
 pub mod apply_thread;
 pub mod core;
 pub mod flusher;
-pub mod idle_core;
-pub mod standby;
+pub mod load;
+pub mod stepping;
 pub mod wal_thread;

@@ -1,8 +1,8 @@
-//! Detects a stuck core thread, for `/livez`.
+//! Detects a step of the member that is stuck, for `/livez`.
 //!
-//! The watchdog measures how long the thread has been busy without a [`pause`]. The thread pauses
-//! it while it waits for input or for the disk, and while it applies entries, because a restart
-//! would shorten none of these.
+//! The watchdog measures how long the stepping thread has been busy without a [`pause`]. The thread
+//! pauses it while it waits for the disk or applies entries, because a restart would shorten
+//! neither.
 
 use super::clock::Clock;
 use std::cell::RefCell;
@@ -30,7 +30,7 @@ impl Watchdog {
         Watchdog { clock: Clock::start(), busy_since_ms: Arc::new(AtomicU64::new(PAUSED)) }
     }
 
-    /// Starts to watch the calling thread. Any other watched thread must be in a pause.
+    /// Starts to watch the calling thread. No other thread may be watched.
     pub fn attach(&self) {
         WATCHDOG.set(Some(self.clone()));
         self.restart();

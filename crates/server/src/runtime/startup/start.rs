@@ -10,8 +10,9 @@ use crate::runtime::clients::inspection::{self, Inspector};
 use crate::runtime::clients::net;
 use crate::runtime::clients::relocation::Addresses;
 use crate::runtime::engine::core;
-use crate::runtime::engine::idle_core::{IdleCore, Load};
-use crate::runtime::engine::wal_thread::WalHandle;
+use crate::runtime::engine::load::Load;
+use crate::runtime::engine::stepping::Stepper;
+use crate::runtime::engine::wal_thread::WalThread;
 use crate::runtime::maintenance::corruption::{self, Checker};
 use crate::runtime::observation::audit::{AuditLog, CloseGuard};
 use crate::runtime::observation::journal::Journal;
@@ -40,6 +41,7 @@ use crate::runtime::state::security::Credentials;
 use crate::runtime::state::shared::{AppliedState, Limits, Shared};
 use crate::runtime::state::status::Status;
 use crate::runtime::state::tenant_limits::TenantLimits;
+use crate::runtime::state::wal_queue::{self, WalQueue};
 use crate::runtime::watches::hub;
 use api::Identity;
 use crossbeam_channel::bounded;
@@ -217,7 +219,8 @@ fn serve(
 
     // Start the worker threads.
     let readers = Readers::new(parallelism, &shared);
-    let idle_core = IdleCore::new(inbox.clone());
+    let stepper = Stepper::new(inbox.clone());
+    let (wal_queue, wal_messages) = wal_queue::channel();
     let addresses = Addresses::new(config, member.peer_flags().clone());
     let is_peer_port_open = security::peer_port_exposure(config).is_some();
     let inspector = Arc::new(Inspector::new(addresses, is_peer_port_open));
@@ -228,7 +231,8 @@ fn serve(
         shared: &shared,
         inbox: &inbox,
         readers: &readers,
-        idle_core: &idle_core,
+        stepper: &stepper,
+        wal: &wal_queue,
         inspector: &inspector,
     };
     wiring.start_monitor()?;
@@ -246,19 +250,17 @@ fn serve(
     peers.attach(transport.clone(), member.applied());
 
     // Start the core thread and its helpers.
-    let mut wal = WalHandle::new(wal);
-    if member.is_pipelined() {
-        wal.spawn_thread(&idle_core, lifecycle)?;
-    }
+    let wal =
+        WalThread::start(wal, wal_queue.clone(), wal_messages, stepper.clone(), lifecycle.clone())?;
     corruption::start(config, checker, &shared, &inbox)?;
     let core = core::Core {
         backup: wiring.start_backup()?,
         member,
-        wal_tasks: Vec::new(),
+        wal: wal_queue.clone(),
         peers,
         forwarder: Forwarder::start(shared.clone(), credentials.connector.clone(), inbox.clone())?,
         apply_jobs: crate::runtime::engine::apply_thread::start(
-            idle_core.clone(),
+            stepper.clone(),
             lifecycle.clone(),
         )?,
         inbox_sender: inbox.clone(),
@@ -272,8 +274,7 @@ fn serve(
         host: host.clone(),
         recorder: MetricsRecorder::default(),
         next_peer_status_ms: 0,
-        idle: None,
-        idle_core: idle_core.clone(),
+        is_batch_full: false,
         load: Load::new(Instant::now()),
         span: tracing::Span::current(),
         stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
@@ -281,7 +282,8 @@ fn serve(
     };
     listeners.prepare_host(&*host)?;
     log_lines::serving(config, identity.member_id);
-    let core = spawn("core", move || core.run(wal))?;
+    let core_stepper = stepper.clone();
+    let core = spawn("core", move || core.run(&core_stepper, wal))?;
 
     // Serve clients until the member stops.
     let handler = |worker| wiring.client_handler(worker, &streams, &transport);
@@ -395,20 +397,21 @@ struct Wiring<'a> {
     shared: &'a Arc<Shared>,
     inbox: &'a Inbox,
     readers: &'a Readers,
-    idle_core: &'a IdleCore,
+    stepper: &'a Stepper,
+    wal: &'a WalQueue,
     inspector: &'a Arc<Inspector>,
 }
 
 /// Connects the peer transport to the engine and to the inspections.
 struct PeerUpcalls {
-    idle_core: IdleCore,
+    stepper: Stepper,
     inspector: Arc<Inspector>,
     shared: Arc<Shared>,
 }
 
 impl transport::Upcalls for PeerUpcalls {
     fn try_step(&self) -> bool {
-        self.idle_core.try_step()
+        self.stepper.offer_from_peer()
     }
 
     fn inspect(&self) -> BoxFuture<'_, Result<bytes::Bytes, api::Error>> {
@@ -503,7 +506,7 @@ impl Wiring<'_> {
             HeartbeatMonitor::new(Duration::from_millis(self.config.heartbeat_interval));
 
         let upcalls = Arc::new(PeerUpcalls {
-            idle_core: self.idle_core.clone(),
+            stepper: self.stepper.clone(),
             inspector: self.inspector.clone(),
             shared: self.shared.clone(),
         });
@@ -554,6 +557,7 @@ impl Wiring<'_> {
     ) -> Handler {
         Handler {
             inbox: self.inbox.clone(),
+            wal: self.wal.clone(),
             waker: Arc::default(),
             streams: streams.clone(),
             readers: self.readers.clone(),

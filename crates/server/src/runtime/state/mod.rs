@@ -9,3 +9,4 @@ pub mod security;
 pub mod shared;
 pub mod status;
 pub mod tenant_limits;
+pub mod wal_queue;

@@ -17,6 +17,7 @@ use crate::runtime::state::auth::{self, AuthOutcome};
 use crate::runtime::state::inbox::Inbox;
 use crate::runtime::state::responder::{Responder, WorkerId};
 use crate::runtime::state::shared::Shared;
+use crate::runtime::state::wal_queue::WalQueue;
 use crate::runtime::watches::hub;
 use api::Identity;
 use api::pb::etcdserverpb as pb;
@@ -57,6 +58,7 @@ const CONTROL_RESERVE: usize = 16_384;
 #[derive(Clone)]
 pub struct Handler {
     pub inbox: Inbox,
+    pub wal: WalQueue,
     pub streams: hub::Streams,
     pub readers: Readers,
     pub shared: Arc<Shared>,
@@ -76,7 +78,12 @@ impl Handler {
     pub async fn wake_core(self: Arc<Handler>) {
         loop {
             self.waker.notified().await;
-            self.inbox.wake();
+
+            // The WAL thread steps an unpipelined member, which saves a hand-off.
+            match self.shared.status.may_block() {
+                true => self.wal.request_step(),
+                false => self.inbox.wake(),
+            }
         }
     }
 
@@ -290,7 +297,7 @@ impl Handler {
         }
     }
 
-    /// Times out a request in place of a core thread that waits for its disk.
+    /// Times out a request in place of an unpipelined member whose step waits for its disk.
     fn timeout_if_blocked(&self) -> impl Future<Output = api::Error> + use<> {
         let shared = self.shared.clone();
         async move {

@@ -1,0 +1,56 @@
+//! The queue to the WAL thread. It needs no limit, because the member bounds the unsynced entries.
+
+use member::{Fatal, WalTask};
+
+/// A message to the WAL thread.
+pub enum WalMessage {
+    /// Execute these tasks, of which there may be none, and then offer to step the member.
+    Tasks(Vec<WalTask>),
+    /// Execute the earlier tasks, and exit.
+    Stop,
+}
+
+/// The sending end of the WAL thread's queue.
+#[derive(Clone)]
+pub struct WalQueue(queue::Sender<WalMessage>);
+
+/// Creates both ends of the queue.
+pub fn channel() -> (WalQueue, queue::Receiver<WalMessage>) {
+    let (sender, receiver) = queue::queue(usize::MAX);
+    (WalQueue(sender), receiver)
+}
+
+impl WalQueue {
+    /// Queues `tasks`, and wakes the thread unless all of them can wait.
+    ///
+    /// # Errors
+    /// The thread has exited.
+    pub fn push(&self, tasks: Vec<WalTask>) -> Result<(), Fatal> {
+        if tasks.is_empty() {
+            return Ok(());
+        }
+
+        let can_wait = tasks.iter().all(|task| matches!(task, WalTask::Commit(_)));
+        if self.0.try_send_without_wake(WalMessage::Tasks(tasks), 0).is_err() {
+            return Err(Fatal::Internal("the WAL thread exited unexpectedly".into()));
+        }
+
+        if !can_wait {
+            self.0.wake();
+        }
+        Ok(())
+    }
+
+    /// Makes the thread offer to step the member, as soon as it has finished its current sync.
+    pub fn request_step(&self) {
+        if self.0.backlog() == 0 {
+            let _ = self.0.try_send_without_wake(WalMessage::Tasks(Vec::new()), 0);
+        }
+        self.0.wake();
+    }
+
+    /// Makes the thread exit after the queued tasks.
+    pub fn stop(&self) {
+        let _ = self.0.send(WalMessage::Stop);
+    }
+}
