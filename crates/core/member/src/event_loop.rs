@@ -103,6 +103,17 @@ pub struct Effects<T> {
 }
 
 impl<T> Effects<T> {
+    /// Removes the [`Output::Apply`] job if it takes microseconds and reads no disk. The stepping
+    /// thread may then run it after the other effects, without delaying a heartbeat.
+    pub fn take_quick_apply(&mut self) -> Option<Box<ApplyJob>> {
+        let is_quick =
+            |output: &mut Output<T>| matches!(output, Output::Apply(job) if job.is_quick());
+        match self.outputs.extract_if(.., is_quick).next()? {
+            Output::Apply(job) => Some(job),
+            _ => None,
+        }
+    }
+
     pub(crate) fn push(&mut self, output: Output<T>) {
         self.outputs.push(output);
     }

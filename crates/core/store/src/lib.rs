@@ -40,6 +40,7 @@ mod packed;
 mod pins;
 mod prefetch;
 mod published;
+mod quick;
 mod records;
 mod response_limit;
 mod restore;

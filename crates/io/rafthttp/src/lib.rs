@@ -57,6 +57,7 @@ mod client;
 pub mod codec;
 #[doc(hidden)]
 pub mod decoders;
+mod direct;
 mod endpoints;
 mod http;
 mod integrity;

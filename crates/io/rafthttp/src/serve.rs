@@ -106,7 +106,7 @@ pub(crate) async fn listen(shared: Arc<Shared>, listener: Listener, acceptor: Ar
         let connection =
             connection(shared.clone(), acceptor.clone(), raw, remote, activity.clone());
         activity.spawn(async move {
-            connection.await;
+            crate::direct::drive(connection).await;
             drop(permit);
         });
     }

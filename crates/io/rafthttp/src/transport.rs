@@ -38,6 +38,10 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
+/// Maximum size of the entries that [`Transport::send_directly`] writes itself, in bytes.
+/// Encrypting and copying more would cost the caller more time than a thread switch.
+const DIRECT_BYTES_MAX: usize = 64 << 10;
+
 /// Maximum number of remotes, which are senders known only from their own requests. Further senders
 /// get no replies until they become peers.
 const REMOTES_MAX: usize = 64;
@@ -455,6 +459,17 @@ impl Transport {
         }
 
         self.shared.report(&lost);
+    }
+
+    /// Like [`Transport::send`], but also writes small messages to their sockets on the calling
+    /// thread. That saves a thread switch, and does not block.
+    pub fn send_directly(&self, messages: Vec<Message>) {
+        let entries = messages.iter().flat_map(|message| &message.entries);
+        if entries.map(|entry| entry.data.len()).sum::<usize>() > DIRECT_BYTES_MAX {
+            return self.send(messages);
+        }
+
+        crate::direct::poll_woken(|| self.send(messages));
     }
 
     /// Sends a MsgSnap with its database snapshot, and reports the result to the local member.

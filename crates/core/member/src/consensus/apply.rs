@@ -30,6 +30,9 @@ const KEYS_PER_ENTRY: usize = 5;
 const ENTRY_OVERHEAD_BYTES: usize = 512;
 /// Bytes that a job may write beyond what its entries explain, before apply may wait for a flush.
 const AMPLIFIED_BYTES: usize = 16 << 10;
+/// The failpoints in a job, with which tests make apply slow.
+const FAILPOINTS: [&str; 3] =
+    ["beforeApplyOneEntryNormal", "beforeWritebackBuf", "afterWritebackBuf"];
 
 /// The sizes and progress of the store that admission control and scheduling depend on.
 #[derive(Clone, Copy, Debug)]
@@ -320,6 +323,12 @@ pub struct EntryResult {
 }
 
 impl ApplyJob {
+    /// Returns whether the job is one entry that [is quick](Store::is_quick).
+    pub(crate) fn is_quick(&self) -> bool {
+        let can_sleep = FAILPOINTS.into_iter().any(failpoint::is_armed);
+        self.entries.len() == 1 && !can_sleep && self.store.is_quick(&self.entries[0])
+    }
+
     /// Applies entries up to the next conf change or the job's size limit. A large deletion is
     /// spread over several jobs, and becomes visible only when it is complete.
     ///

@@ -23,8 +23,11 @@ const CLEANUP_RESERVE_DIVISOR: u64 = 4;
 /// reject: its votes and internal proposals.
 const INTERNAL_RESERVE_DIVISOR: u64 = 8;
 
-/// Free disk space, in bytes, below which the free space is queried again after every WAL sync.
+/// Free disk space, in bytes, below which the free space is queried again after WAL syncs.
 const LOW_SPACE_BYTES: u64 = 4 << 30;
+/// Number of such queries per segment of entries, unless the disk is nearly full. What is appended
+/// between two is a small part of the preallocated space, so most acknowledgments need no query.
+const QUERIES_PER_SEGMENT: u64 = 1000;
 
 /// A disk that has space for fewer WAL segments than this is nearly full. Old segments are then
 /// deleted as early as possible, to leave the space to the backend.
@@ -197,7 +200,11 @@ impl WalWriter {
 
     /// Syncs the WAL if it has an unsynced entry, term or vote.
     fn sync_appends(&mut self) -> Result<(), Fatal> {
-        if self.unsynced && !failpoint::mutant!("logSyncSkipped") {
+        if failpoint::mutant!("logSyncSkipped") {
+            return Ok(());
+        }
+
+        if self.unsynced {
             self.wal.sync()?;
             self.unsynced = false;
             failpoint::point!("raftAfterSave");
@@ -457,7 +464,11 @@ impl WalWriter {
     fn free_bytes(&mut self) -> u64 {
         self.appended_since_check += self.result.appended_bytes;
         let expected_free = self.free_disk_bytes.saturating_sub(self.appended_since_check);
-        if expected_free < LOW_SPACE_BYTES || self.wal.is_growing() {
+        let is_recent = self.result.appended_bytes > 0
+            && self.appended_since_check < self.wal.segment_bytes() / QUERIES_PER_SEGMENT
+            && self.result.has_space
+            && expected_free > LOW_SPACE_SEGMENTS * self.wal.segment_bytes();
+        if !is_recent && (expected_free < LOW_SPACE_BYTES || self.wal.is_growing()) {
             self.free_disk_bytes = self.wal.free_disk_bytes();
             self.appended_since_check = 0;
         }

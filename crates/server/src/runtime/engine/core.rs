@@ -17,7 +17,7 @@ use crate::runtime::state::responder::Responder;
 use crate::runtime::state::shared::Shared;
 use crate::runtime::state::wal_queue::WalQueue;
 use api::MemberId;
-use member::{Effects, Fatal, Input, IoProgress, Member, Output, Verify};
+use member::{ApplyDone, Effects, Fatal, Input, IoProgress, Member, Output, Verify};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
@@ -152,8 +152,19 @@ impl Core {
             return Ok(());
         }
 
-        let effects = self.step_member(now)?;
+        let mut effects = self.step_member(now)?;
+        let quick_job = if self.load.is_busy() { None } else { effects.take_quick_apply() };
         self.dispatch(effects)?;
+
+        // Waking the apply thread would take longer than this job.
+        if let Some(job) = quick_job {
+            let applying = Instant::now();
+            let done = job.run()?;
+            self.on_applied(now, Box::new(done), applying.elapsed())?;
+
+            let effects = self.step_member(now)?;
+            self.dispatch(effects)?;
+        }
 
         self.publish_status();
         self.load.record(started, Instant::now());
@@ -234,16 +245,19 @@ impl Core {
                     self.member.handle(now, input)?;
                 }
                 Message::Input(input) => self.member.handle(now, input)?,
-                Message::Applied(done, took) => {
-                    self.member.handle(now, Input::ApplyDone(done))?;
-                    self.recorder.record_apply(&self.member, took, self.shared.limits.slow_apply);
-                }
+                Message::Applied(done, took) => self.on_applied(now, done, took)?,
                 Message::Wake => {}
             }
         }
 
         self.is_batch_full = count == BATCH_MAX;
         Ok(now)
+    }
+
+    fn on_applied(&mut self, now: u64, done: Box<ApplyDone>, took: Duration) -> Result<(), Fatal> {
+        self.member.handle(now, Input::ApplyDone(done))?;
+        self.recorder.record_apply(&self.member, took, self.shared.limits.slow_apply);
+        Ok(())
     }
 
     fn handle_peer_event(&mut self, now: u64, event: PeerEvent) -> Result<(), Fatal> {
@@ -328,7 +342,7 @@ impl Core {
 
     /// Carries out a step's effects.
     fn dispatch(&mut self, effects: Effects<Responder>) -> Result<(), Fatal> {
-        self.peers.send(effects.messages);
+        self.peers.send(effects.messages, self.load.is_busy());
         self.wal.push(effects.wal_tasks)?;
 
         // Update the health status before a client learns that its defragmentation has finished.

@@ -199,13 +199,15 @@ impl Peers {
         })
     }
 
-    /// Sends raft messages to peers.
-    pub fn send(&mut self, messages: Vec<Message>) {
+    /// Sends raft messages to peers. A member that `is_busy` leaves the writing to the peer threads.
+    pub fn send(&mut self, messages: Vec<Message>, is_busy: bool) {
         self.heartbeats.observe(&messages, Instant::now());
-        if let Some(transport) = &self.transport
-            && !messages.is_empty()
-        {
-            transport.send(messages);
+
+        match &self.transport {
+            Some(_) if messages.is_empty() => {}
+            Some(transport) if is_busy => transport.send(messages),
+            Some(transport) => transport.send_directly(messages),
+            None => {}
         }
     }
 
