@@ -4,9 +4,9 @@
 
 use super::handler::Handler;
 use super::relocation::Addresses;
+use crate::runtime::clients::shared::Shared;
 use crate::runtime::peers::forward;
 use crate::runtime::state::responder::Responder;
-use crate::runtime::state::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation};
 use api::{Error, MemberId};
@@ -103,7 +103,7 @@ async fn relocation(handler: &Handler) -> Option<Relocation> {
     let id = handler.identity.member_id;
     let own = handler.shared.applied.load().members().into_iter().find(|m| m.id == id.0)?;
 
-    let pending = handler.shared.moves.pending(id, &own.peer_ur_ls);
+    let pending = handler.shared.members.moves.pending(id, &own.peer_ur_ls);
     handler.inspector.addresses.relocation(&own.peer_ur_ls, pending).await
 }
 
@@ -112,7 +112,7 @@ async fn relocation(handler: &Handler) -> Option<Relocation> {
 /// # Errors
 /// The member does not exist, is unreachable, runs Go etcd or refuses.
 pub async fn of_peer(shared: &Shared, id: MemberId) -> Result<Inspection, Error> {
-    let members = shared.dialed_members();
+    let members = shared.members.list();
     let peer = members.iter().find(|member| member.id == id.0).ok_or(Error::MemberNotFound)?;
     let client = PeerClient::new(shared.credentials.connector.clone(), PART_TIMEOUT, PEER_TIMEOUT);
 
@@ -185,7 +185,7 @@ async fn status(handler: &Handler) -> Option<pb::StatusResponse> {
 
 /// Connects to each peer, with the TLS files as they are now.
 async fn probe_peers(handler: &Handler) -> Vec<PeerLink> {
-    let mut peers = handler.shared.dialed_members();
+    let mut peers = handler.shared.members.list();
     peers.retain(|peer| peer.id != handler.identity.member_id.0);
 
     // A new client has no connection to reuse.

@@ -4,3 +4,4 @@ pub mod handler;
 pub mod inspection;
 pub mod net;
 pub mod relocation;
+pub mod shared;

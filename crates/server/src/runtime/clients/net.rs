@@ -588,8 +588,7 @@ pub fn serve(
         let lifecycle = lifecycle.clone();
 
         let work = move || {
-            let deliver =
-                reply_batcher::deliver(deliveries, handler.shared.clone(), handler.readers.clone());
+            let deliver = reply_batcher::deliver(deliveries, handler.readers.clone());
             runtime.spawn(lifecycle.clone().critical(deliver));
             runtime.spawn(lifecycle.clone().critical(handler.clone().wake_core()));
 

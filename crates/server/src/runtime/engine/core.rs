@@ -4,6 +4,7 @@
 use super::load::Load;
 use super::stepping::Stepper;
 use super::wal_thread::WalThread;
+use crate::runtime::clients::shared::Shared;
 use crate::runtime::observation::member_metrics::{MetricsRecorder, report_limit};
 use crate::runtime::peers::forward::Forwarder;
 use crate::runtime::peers::transport::{PeerEvent, Peers};
@@ -14,7 +15,6 @@ use crate::runtime::reads::readers::{Job, Readers};
 use crate::runtime::reads::reply_batcher::ReplyBatcher;
 use crate::runtime::state::inbox::{Inbox, Message};
 use crate::runtime::state::responder::Responder;
-use crate::runtime::state::shared::Shared;
 use crate::runtime::state::wal_queue::WalQueue;
 use api::MemberId;
 use member::{ApplyDone, Effects, Fatal, Input, IoProgress, Member, Output, Verify};
@@ -215,13 +215,19 @@ impl Core {
             if let Some(plan) = self.shared.memory.take_new_plan() {
                 self.member.handle(now, Input::MemoryLimit(plan))?;
                 self.peers.resize(plan);
-                if let Some(audit) = &self.shared.audit {
+                if let Some(audit) = &self.shared.tracking.audit {
                     audit.resize(plan);
                 }
             }
         }
 
-        if self.shared.tenant_limits.as_ref().is_some_and(|limits| limits.take_tenant_full()) {
+        if self
+            .shared
+            .tracking
+            .tenant_limits
+            .as_ref()
+            .is_some_and(|limits| limits.take_tenant_full())
+        {
             self.member.on_tenant_full();
         }
 
@@ -468,13 +474,13 @@ impl Core {
         self.shared.applied.publish(applied.clone());
         self.hub.mark_gap();
 
-        if let Some(limits) = &self.shared.tenant_limits {
+        if let Some(limits) = &self.shared.tracking.tenant_limits {
             limits.limiter.lock().on_state_replaced(&applied);
         }
     }
 
     fn on_lease_ended(&self, id: api::LeaseId) {
-        if let Some(limits) = &self.shared.tenant_limits {
+        if let Some(limits) = &self.shared.tracking.tenant_limits {
             limits.limiter.lock().on_lease_ended(id);
         }
     }
@@ -522,7 +528,7 @@ impl Core {
 
 /// Appends the member's own records to the audit log. They cannot wait, so a stall can drop them.
 fn audit(shared: &Shared, records: Vec<member::audit::Record>) {
-    let Some(log) = &shared.audit else { return };
+    let Some(log) = &shared.tracking.audit else { return };
 
     let is_required = !log.is_stalled();
     for record in records {

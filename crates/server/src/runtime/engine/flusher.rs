@@ -1,18 +1,29 @@
 //! The flush thread, which writes applied changes to the backend and defragments it.
 
+use crate::runtime::process::lifecycle::Lifecycle;
+use crate::runtime::process::memory::Memory;
+use crate::runtime::process::scheduler::Scheduler;
+use crate::runtime::state::db_snapshot::DbSnapshots;
 use crate::runtime::state::inbox::Inbox;
-use crate::runtime::state::shared::Shared;
 use member::{Input, JobKind};
 use std::sync::Arc;
 use std::time::Instant;
+
+/// The handles that the flush thread uses.
+pub struct Handles {
+    pub db_snapshots: Arc<DbSnapshots>,
+    pub lifecycle: Lifecycle,
+    pub memory: Arc<Memory>,
+    pub scheduler: Arc<Scheduler>,
+}
 
 /// Runs the flush thread, which executes flush jobs one at a time.
 pub fn run(
     jobs: &crossbeam_channel::Receiver<Box<member::FlushJob>>,
     inbox: &Inbox,
-    shared: Arc<Shared>,
+    handles: &Handles,
 ) {
-    crate::runtime::process::memory::use_background_arena(shared.memory.plan());
+    crate::runtime::process::memory::use_background_arena(handles.memory.plan());
 
     let mut defragment_seconds = 0.0;
     for job in jobs {
@@ -23,15 +34,15 @@ pub fn run(
         metrics::DEFRAG_INFLIGHT.set(i64::from(kind == JobKind::Defragment));
         metrics::SNAPSHOT_APPLY.set(i64::from(kind == JobKind::Install));
 
-        let done = match job.run(&|bytes| shared.scheduler.step(bytes)) {
+        let done = match job.run(&|bytes| handles.scheduler.step(bytes)) {
             Ok(done) => done,
             Err(e) => {
-                shared.lifecycle.fail(e);
+                handles.lifecycle.fail(e);
                 return;
             }
         };
         let took = started.elapsed().as_secs_f64();
-        shared.db_snapshots.committed();
+        handles.db_snapshots.committed();
 
         metrics::DEFRAG_INFLIGHT.set(i64::from(done.is_defragment_unfinished()));
         metrics::SNAPSHOT_APPLY.set(0);

@@ -1,9 +1,9 @@
 //! Replaces `backup` in builds without the `backup` feature. Validation rejects
 //! `--backup-url` and `--restore-url` in such builds.
 
+use super::backup_handles::Handles;
 use crate::config::Config;
 use crate::runtime::state::inbox::Inbox;
-use crate::runtime::state::shared::Shared;
 use api::{Identity, Term};
 use member::InitialCluster;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ impl Service {
 pub fn start(
     _config: &Config,
     _identity: Identity,
-    _shared: &Arc<Shared>,
+    _handles: &Arc<Handles>,
     _inbox: &Inbox,
 ) -> Result<Option<Service>, !> {
     Ok(None)

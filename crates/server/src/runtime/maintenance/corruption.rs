@@ -8,10 +8,14 @@
 
 use crate::config::Config;
 use crate::config::gates::Gate;
+use crate::runtime::process::lifecycle::Lifecycle;
+use crate::runtime::process::scheduler::Scheduler;
 use crate::runtime::process::threads::spawn;
+use crate::runtime::state::applied::AppliedState;
 use crate::runtime::state::inbox::Inbox;
+use crate::runtime::state::limits::Limits;
 use crate::runtime::state::responder::Responder;
-use crate::runtime::state::shared::Shared;
+use crate::runtime::state::status::Status;
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, Identity, MemberId, Revision};
 use member::corruption::{
@@ -293,10 +297,19 @@ fn hex(id: impl std::fmt::LowerHex) -> String {
     format!("{id:x}")
 }
 
+/// The handles that the periodic checks use.
+pub struct Handles {
+    pub applied: Arc<AppliedState>,
+    pub status: Arc<Status>,
+    pub limits: Limits,
+    pub scheduler: Arc<Scheduler>,
+    pub lifecycle: Lifecycle,
+}
+
 /// Runs the leader's periodic corruption checks.
 struct Monitor {
     checker: Checker,
-    shared: Arc<Shared>,
+    handles: Handles,
     core: Inbox,
     /// The latest compact revision whose hash matched on all members.
     verified_revision: Revision,
@@ -309,7 +322,7 @@ struct Monitor {
 pub fn start(
     config: &Config,
     checker: Checker,
-    shared: &Arc<Shared>,
+    handles: Handles,
     core: &Inbox,
 ) -> Result<(), Fatal> {
     // Each check has an interval, or `None` if it is disabled.
@@ -329,10 +342,9 @@ pub fn start(
         );
     }
 
-    let shared = shared.clone();
     let core = core.clone();
     let run = move || {
-        let monitor = Monitor { checker, shared, core, verified_revision: Revision(0) };
+        let monitor = Monitor { checker, handles, core, verified_revision: Revision(0) };
         monitor.run(data_interval, compaction_interval);
     };
     spawn("corruption", run)?;
@@ -351,7 +363,7 @@ impl Monitor {
         while let Some(next) = data_at.into_iter().chain(compactions_at).min() {
             let is_stopping = self.checker.runtime.block_on(async {
                 let stopping = self
-                    .shared
+                    .handles
                     .lifecycle
                     .reached(crate::runtime::process::lifecycle::Phase::Draining);
                 tokio::time::timeout_at(next, stopping).await.is_ok()
@@ -371,7 +383,7 @@ impl Monitor {
     }
 
     fn run_if_leader(&mut self, check: fn(&mut Monitor) -> Result<(), Fatal>) {
-        if self.shared.status.leader() != self.checker.member_id {
+        if self.handles.status.leader() != self.checker.member_id {
             return;
         }
         if let Err(e) = check(self) {
@@ -380,20 +392,20 @@ impl Monitor {
     }
 
     fn hash(&self, applied: &Applied) -> Result<KvHash, Fatal> {
-        hash(applied, &|bytes| self.shared.scheduler.step(bytes))
+        hash(applied, &|bytes| self.handles.scheduler.step(bytes))
     }
 
     /// Compares the hash of all of the leader's data with its peers', and raises the CORRUPT alarm
     /// on a mismatch.
     fn check_data(&mut self) -> Result<(), Fatal> {
         // Hash the local data, and fetch the peers' hashes at the same revision.
-        let applied = self.shared.applied.load_full();
+        let applied = self.handles.applied.load_full();
         let before = self.hash(&applied)?;
         let responses = self.checker.runtime.block_on(self.checker.fetch_all(&applied, before));
 
         // Hash again after a linearizable read, when no peer's response can be ahead of the leader.
         self.read_barrier()?;
-        let applied = self.shared.applied.load_full();
+        let applied = self.handles.applied.load_full();
         let after = self.hash(&applied)?;
         let revision = applied.revision();
 
@@ -447,7 +459,8 @@ impl Monitor {
             let _ = out.send(outcome.map(drop));
         });
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
-        let call = Call::new(responder, Principal::Member, request, self.shared.limits.max_txn_ops);
+        let call =
+            Call::new(responder, Principal::Member, request, self.handles.limits.max_txn_ops);
 
         let failed = |e: String| Fatal::Io(format!("linearizable read failed: {e}"));
         self.core.send(Input::Call(call).into()).map_err(|e| failed(e.to_string()))?;
@@ -457,7 +470,7 @@ impl Monitor {
 
     /// Compares the hashes of the newest finished compaction that all members have.
     fn check_compactions(&mut self) -> Result<(), Fatal> {
-        let applied = self.shared.applied.load_full();
+        let applied = self.handles.applied.load_full();
         let mut hashes: Vec<KvHash> = applied
             .compaction_hashes()
             .iter()

@@ -2,4 +2,5 @@
 
 #[cfg_attr(not(feature = "backup"), path = "backup_disabled.rs")]
 pub mod backup;
+pub mod backup_handles;
 pub mod corruption;

@@ -5,7 +5,7 @@
 use super::renewals::LeaseRequests;
 use crate::runtime::process::threads::spawn;
 use crate::runtime::state::inbox::Inbox;
-use crate::runtime::state::shared::Shared;
+use crate::runtime::state::members::DialedMembers;
 use api::pb::etcdserverpb as pb;
 use api::{LeaseId, MemberId};
 use member::status::PeerStatus;
@@ -39,7 +39,7 @@ impl Forwarder {
     /// # Errors
     /// The thread or its runtime could not be created.
     pub fn start(
-        shared: Arc<Shared>,
+        cluster: DialedMembers,
         connector: Arc<dyn Connector>,
         inbox: Inbox,
     ) -> Result<Forwarder, Fatal> {
@@ -48,7 +48,7 @@ impl Forwarder {
             .enable_all()
             .build()
             .map_err(|e| Fatal::Io(format!("cannot start the forwarder: {e}")))?;
-        let sender = Sender { shared, client: new_client(connector), inbox };
+        let sender = Sender { cluster, client: new_client(connector), inbox };
 
         spawn("forwarder", move || runtime.block_on(sender.run(queue)))?;
         Ok(Forwarder { jobs })
@@ -133,8 +133,11 @@ fn is_tls_rejection(url: &Url, error: &PeerError) -> bool {
 }
 
 /// Fetches the server version of every member, including this one.
-async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Option<String>> {
-    let members = shared.dialed_members();
+async fn versions(
+    cluster: &DialedMembers,
+    client: &PeerClient,
+) -> BTreeMap<MemberId, Option<String>> {
+    let members = cluster.list();
     let responses = query_members(members, client, |client, url| async move {
         Ok(rafthttp::versions(&client, &url).await?.server)
     });
@@ -153,9 +156,9 @@ pub async fn status(client: &PeerClient, url: &Url) -> Result<Option<PeerStatus>
 }
 
 /// Fetches the statuses of the peers that provide one.
-async fn statuses(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, PeerStatus> {
-    let local_id = shared.applied.load().header().member_id;
-    let mut peers = shared.dialed_members();
+async fn statuses(cluster: &DialedMembers, client: &PeerClient) -> BTreeMap<MemberId, PeerStatus> {
+    let local_id = cluster.applied.load().header().member_id;
+    let mut peers = cluster.list();
     peers.retain(|member| member.id != local_id);
 
     let responses =
@@ -172,7 +175,7 @@ async fn statuses(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Pe
 /// What the tasks of the forwarding thread share.
 #[derive(Clone)]
 pub struct Sender {
-    pub shared: Arc<Shared>,
+    pub cluster: DialedMembers,
     pub client: PeerClient,
     inbox: Inbox,
 }
@@ -195,12 +198,12 @@ impl Sender {
                 }
                 Job::Statuses => {
                     tokio::spawn(async move {
-                        this.send(Input::Statuses(statuses(&this.shared, &this.client).await));
+                        this.send(Input::Statuses(statuses(&this.cluster, &this.client).await));
                     });
                 }
                 Job::Versions => {
                     tokio::spawn(async move {
-                        this.send(Input::Versions(versions(&this.shared, &this.client).await));
+                        this.send(Input::Versions(versions(&this.cluster, &this.client).await));
                     });
                 }
             }
@@ -219,7 +222,7 @@ impl Sender {
 
     /// Returns the peer URLs of a member, or none if it is unknown.
     pub fn peer_urls(&self, id: MemberId) -> Vec<Url> {
-        let members = self.shared.dialed_members();
+        let members = self.cluster.list();
         let urls = members.iter().filter(|member| member.id == id.0).flat_map(|m| &m.peer_ur_ls);
         Url::parse_list(urls.map(String::as_str)).unwrap_or_default()
     }
@@ -235,7 +238,7 @@ impl Sender {
         let ForwardAttempt { principal, request, .. } = attempt;
 
         for url in self.peer_urls(attempt.leader) {
-            match forward_once(&self.shared, &client, &url, principal, request).await {
+            match forward_once(&self.cluster, &client, &url, principal, request).await {
                 Ok(response) => return Some(Ok(response)),
                 Err(PeerError::Rejected(e)) => return Some(Err(e)),
                 Err(PeerError::Failed(error)) => {
@@ -248,7 +251,7 @@ impl Sender {
 }
 
 async fn forward_once(
-    shared: &Shared,
+    cluster: &DialedMembers,
     client: &PeerClient,
     url: &Url,
     principal: &Principal,
@@ -256,7 +259,7 @@ async fn forward_once(
 ) -> Result<Response, PeerError> {
     // As in Go etcd, take the header before forwarding, so that a client that watches from its
     // revision misses no events.
-    let header = Some(shared.applied.load().header());
+    let header = Some(cluster.applied.load().header());
 
     match request {
         Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }) => {

@@ -117,7 +117,7 @@ async fn send_batch(sender: &Sender, batch: &[Renewal]) -> Renewals {
     let (first, _) = &batch[0];
     let client = sender.client.with_timeout(Duration::from_millis(first.timeout_ms));
     let leases: Vec<LeaseId> = batch.iter().map(|(_, lease)| *lease).collect();
-    let header = Some(sender.shared.applied.load().header());
+    let header = Some(sender.cluster.applied.load().header());
 
     let mut unreported: Vec<Option<&Renewal>> = batch.iter().map(Some).collect();
     let mut on_result = |position: usize, ttl: i64| {

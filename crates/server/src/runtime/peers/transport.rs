@@ -1,6 +1,7 @@
 //! Connects the peer transport to the core thread, and serves the requests that peers send to this
 //! member.
 
+use super::handles::Handles;
 use super::heartbeats::HeartbeatMonitor;
 use super::incoming;
 use crate::runtime::process::thread_pool::ThreadPool;
@@ -8,7 +9,6 @@ use crate::runtime::reads::readers::{Job, Readers};
 use crate::runtime::state::db_snapshot::ReadError;
 use crate::runtime::state::inbox::{self, Inbox};
 use crate::runtime::state::responder::Responder;
-use crate::runtime::state::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{ClusterId, Identity, LeaseId, LogIndex, MemberId, Revision};
@@ -97,7 +97,7 @@ pub struct PeerHandler {
     /// While it is nonzero, small appends and proposals take that route too, to stay in order.
     validating: Arc<AtomicUsize>,
     inbox: Inbox,
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     readers: Readers,
     upcalls: Arc<dyn Upcalls>,
     identity: PeerIdentity,
@@ -113,7 +113,7 @@ pub struct Peers {
     waiting: Arc<AtomicUsize>,
 
     transport: Option<Transport>,
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     local_id: MemberId,
     /// The peers registered with the transport, and their URLs.
     known: BTreeMap<MemberId, Vec<String>>,
@@ -123,7 +123,7 @@ pub struct Peers {
 /// Creates both ends of the peer queue. The transport is added later with `Peers::attach`.
 pub fn channel(
     receivers: Receivers,
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     identity: PeerIdentity,
     snap_dir: PathBuf,
     heartbeats: HeartbeatMonitor,
@@ -141,7 +141,7 @@ pub fn channel(
         validating: Arc::default(),
         waiting: waiting.clone(),
         inbox,
-        shared: shared.clone(),
+        handles: handles.clone(),
         readers,
         upcalls,
         identity,
@@ -154,7 +154,7 @@ pub fn channel(
         inputs,
         waiting,
         transport: None,
-        shared,
+        handles,
         local_id,
         known: BTreeMap::new(),
         heartbeats,
@@ -199,7 +199,8 @@ impl Peers {
         })
     }
 
-    /// Sends raft messages to peers. A member that `is_busy` leaves the writing to the peer threads.
+    /// Sends raft messages to peers. A member that `is_busy` leaves the writing to the peer
+    /// threads.
     pub fn send(&mut self, messages: Vec<Message>, is_busy: bool) {
         self.heartbeats.observe(&messages, Instant::now());
 
@@ -216,17 +217,17 @@ impl Peers {
     pub fn send_snapshot(&self, message: Message, applied: &Applied) {
         let Some(transport) = &self.transport else { return };
 
-        let snapshot = self.shared.db_snapshots.open(|| applied.db_snapshot());
+        let snapshot = self.handles.db_snapshots.open(|| applied.db_snapshot());
         transport.send_snapshot(
             message,
-            Arc::new(ScheduledSnapshot { snapshot, shared: self.shared.clone() }),
+            Arc::new(ScheduledSnapshot { snapshot, handles: self.handles.clone() }),
         );
     }
 
     /// Adds, updates and removes transport peers to match the membership in `applied`.
     pub fn sync_members(&mut self, applied: &Applied) {
         let Some(transport) = &self.transport else { return };
-        let members = self.shared.moves.dialed(applied.members());
+        let members = self.handles.members.moves.dialed(applied.members());
         let members = members.into_iter().filter(|m| MemberId(m.id) != self.local_id);
         let current: BTreeMap<MemberId, Vec<String>> =
             members.map(|m| (MemberId(m.id), m.peer_ur_ls)).collect();
@@ -260,7 +261,7 @@ impl Peers {
     /// Returns a counter that grows while a long transfer to this member arrives or is saved.
     pub fn bulk_received(&self) -> u64 {
         let received = self.transport.as_ref().map_or(0, Transport::bulk_received);
-        received + self.shared.snapshot_save_steps.load(Ordering::Relaxed)
+        received + self.handles.save_progress.steps.load(Ordering::Relaxed)
     }
 
     /// Returns the time at which each connected peer became active, on the runtime's clock.
@@ -321,8 +322,8 @@ impl PeerHandler {
         let mut message = member::PeerMessage::new(message);
         for prefetch in message.take_prefetches() {
             // Replication does not wait for these reads.
-            if let Some(prefetch) = prefetch.needed(&self.shared.applied.load()) {
-                let _done = self.readers.prefetch(Flow::default(), prefetch, &self.shared);
+            if let Some(prefetch) = prefetch.needed(&self.handles.applied.load()) {
+                let _done = self.readers.prefetch(Flow::default(), prefetch);
             }
         }
 
@@ -382,7 +383,7 @@ impl PeerHandler {
         let responder = Responder::callback(move |outcome| {
             let _ = out.send(convert(outcome));
         });
-        let call = Call::new(responder, principal, request, self.shared.limits.max_txn_ops);
+        let call = Call::new(responder, principal, request, self.handles.limits.max_txn_ops);
 
         match self.inbox.try_send(Input::Call(call).into()) {
             Ok(()) => {}
@@ -476,7 +477,7 @@ impl LocalMember for PeerHandler {
     }
 
     fn is_removed(&self, id: MemberId) -> bool {
-        self.shared.applied.load().is_removed(id)
+        self.handles.applied.load().is_removed(id)
     }
 
     fn is_recovered_from(&self, cluster_id: ClusterId) -> bool {
@@ -491,12 +492,12 @@ impl LocalMember for PeerHandler {
     /// Returns the member list. Right after joining, falls back to the list fetched at startup,
     /// because a joining Go etcd member would treat an empty list as final.
     fn members(&self) -> Vec<MemberInfo> {
-        let members = infos(self.shared.applied.load().members());
+        let members = infos(self.handles.applied.load().members());
         if members.is_empty() { self.remotes.to_vec() } else { members }
     }
 
     fn versions(&self) -> (String, String) {
-        self.shared.applied.versions()
+        self.handles.applied.versions()
     }
 
     /// Handles a promotion that another member forwarded, authorizing it with the original client's
@@ -510,7 +511,7 @@ impl LocalMember for PeerHandler {
             token: token.as_deref().map(|token| grpc::bare_token(token).into()),
             ..Caller::default()
         };
-        let principal = self.shared.auth.authenticate_now(&caller, &self.shared.applied.load());
+        let principal = self.handles.auth.authenticate_now(&caller, &self.handles.applied.load());
 
         let request = Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 });
         self.call_as(principal, request, |outcome| match outcome? {
@@ -540,7 +541,7 @@ impl LocalMember for PeerHandler {
     }
 
     fn status(&self) -> Option<Bytes> {
-        let status = Box::new(self.shared.peer_status.lock().clone());
+        let status = Box::new(self.handles.peer_status.lock().clone());
         Some(PeerStatus::Running(status).encode().into())
     }
 
@@ -559,18 +560,18 @@ impl LocalMember for PeerHandler {
         let responder = Responder::Snapshot(opened);
         let _ = self.inbox.try_send(Input::DatabaseRequest { responder, request }.into());
 
-        let shared = self.shared.clone();
+        let handles = self.handles.clone();
         tokio::spawn(async move {
             let snapshot = snapshot.await.unwrap_or(Err(api::Error::RequestTooManyRequests));
-            let source =
-                snapshot.map(|(snapshot, _)| Arc::new(ScheduledSnapshot { snapshot, shared }) as _);
+            let source = snapshot
+                .map(|(snapshot, _)| Arc::new(ScheduledSnapshot { snapshot, handles }) as _);
             let _ = out.send(source);
         });
         receiver
     }
 
     fn backup_secret(&self) -> Bytes {
-        self.shared.backup_secret.lock().clone()
+        self.handles.backup_secret.lock().clone()
     }
 
     fn inspection(&self) -> ReplyReceiver<Result<Bytes, api::Error>> {
@@ -618,10 +619,10 @@ impl LocalMember for PeerHandler {
     }
 
     fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>> {
-        let shared = self.shared.clone();
+        let handles = self.handles.clone();
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
         self.call(request, move |outcome| match outcome {
-            Ok(_) => Ok(shared.applied.load().downgrade().enabled),
+            Ok(_) => Ok(handles.applied.load().downgrade().enabled),
             Err(e) => Err(e.to_string()),
         })
     }
@@ -632,14 +633,14 @@ impl LocalMember for PeerHandler {
         };
 
         let file = self.snapshots.begin(snapshot.metadata.index)?;
-        Ok(incoming::sink(file, self.shared.clone()))
+        Ok(incoming::sink(file, self.handles.save_progress.clone()))
     }
 }
 
 /// A database snapshot for a peer, which is read as background work.
 struct ScheduledSnapshot {
     snapshot: crate::runtime::state::db_snapshot::OutgoingSnapshot,
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
 }
 
 impl rafthttp::DbSnapshotSource for ScheduledSnapshot {
@@ -648,12 +649,12 @@ impl rafthttp::DbSnapshotSource for ScheduledSnapshot {
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> std::io::Result<()> {
-        let ScheduledSnapshot { snapshot, shared } = self;
-        shared.scheduler.step(buffer.len());
+        let ScheduledSnapshot { snapshot, handles } = self;
+        handles.scheduler.step(buffer.len());
 
         snapshot.read(offset, buffer).map_err(|e| match e {
             ReadError::Disk(e @ (store::Error::Damaged(_) | store::Error::Unreadable(_))) => {
-                let error = shared.lifecycle.fail(e.into());
+                let error = handles.lifecycle.fail(e.into());
                 io::Error::other(error.to_string())
             }
             e => io::Error::other(e.to_string()),

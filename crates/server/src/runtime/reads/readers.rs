@@ -8,12 +8,12 @@
 //! A reader never waits for a client. Streams submit one bounded step at a time (see
 //! `super::streams`).
 
+use super::handles::Handles;
 use crate::runtime::observation::member_metrics::report_limit;
 use crate::runtime::observation::slow_requests;
 use crate::runtime::process::parallelism::Parallelism;
 use crate::runtime::process::thread_pool::ThreadPool;
 use crate::runtime::state::responder::Responder;
-use crate::runtime::state::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use grpc::memory::CallMemory;
 use member::Responder as _;
@@ -87,7 +87,7 @@ struct Pool {
     tasks: Mutex<FairQueue<Queued>>,
     limit: usize,
     threads: ThreadPool,
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     coalescer: Arc<Mutex<RangeCoalescer<Waiter>>>,
 }
 
@@ -102,8 +102,8 @@ impl Pool {
 
     /// Runs the task whose turn it is.
     fn run_next(self: &Arc<Self>) {
-        let shared = &self.shared;
-        crate::runtime::process::memory::use_background_arena(shared.memory.plan());
+        let handles = &self.handles;
+        crate::runtime::process::memory::use_background_arena(handles.memory.plan());
 
         let Some((task, network)) = self.tasks.lock().pop() else { return };
         let delay = |read| {
@@ -113,11 +113,11 @@ impl Pool {
         };
 
         track_open_read(|| match task {
-            Task::Job(job) => run_job(shared, job, &delay),
+            Task::Job(job) => run_job(handles, job, &delay),
             Task::List(range) => {
                 let (waiters, applied) =
-                    self.coalescer.lock().start(&range, || shared.applied.load_full());
-                serve_read(shared, applied, waiters, &Request::Range(range), &delay)
+                    self.coalescer.lock().start(&range, || handles.applied.load_full());
+                serve_read(handles, applied, waiters, &Request::Range(range), &delay)
             }
         });
     }
@@ -143,6 +143,7 @@ impl Pool {
 /// A handle to the reader thread pools.
 #[derive(Clone)]
 pub struct Readers {
+    pub handles: Arc<Handles>,
     lists: Arc<Pool>,
     keys: Arc<Pool>,
     prefetches: Arc<Pool>,
@@ -156,22 +157,23 @@ pub struct Readers {
 
 impl Readers {
     /// Creates the pools. Their threads start on demand.
-    pub fn new(parallelism: Parallelism, shared: &Arc<Shared>) -> Readers {
-        let limit = shared.memory.plan().queued_requests();
+    pub fn new(parallelism: Parallelism, handles: &Arc<Handles>) -> Readers {
+        let limit = handles.memory.plan().queued_requests();
         let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(2 * limit)));
         let pool = |name, max_threads| {
             Arc::new(Pool {
                 tasks: Mutex::new(FairQueue::new(1)),
                 limit,
                 threads: ThreadPool::new(name, max_threads),
-                shared: shared.clone(),
+                handles: handles.clone(),
                 coalescer: coalescer.clone(),
             })
         };
 
         Readers {
             lists: pool("range-reader", parallelism.readers),
-            keys: pool("reader", shared.memory.plan().cpus().min(PREFETCH_THREADS)),
+            handles: handles.clone(),
+            keys: pool("reader", handles.memory.plan().cpus().min(PREFETCH_THREADS)),
             prefetches: pool("prefetch", PREFETCH_THREADS),
             prefetch_bytes: Arc::new(Semaphore::new(PREFETCH_QUEUE_BYTES)),
             history: pool("watch-sync", parallelism.watch_hubs),
@@ -236,14 +238,9 @@ impl Readers {
 
     /// Queues `prefetch`, unless the readers are overloaded. The result completes when the prefetch
     /// has run or was skipped.
-    pub fn prefetch(
-        &self,
-        flow: Flow,
-        prefetch: Prefetch,
-        shared: &Arc<Shared>,
-    ) -> oneshot::Receiver<()> {
+    pub fn prefetch(&self, flow: Flow, prefetch: Prefetch) -> oneshot::Receiver<()> {
         let (out, done) = oneshot::channel();
-        let is_small = prefetch.is_small(&shared.applied.load());
+        let is_small = prefetch.is_small(&self.handles.applied.load());
         let pool = if is_small { &self.prefetches } else { &self.lists };
 
         // A prefetch outlives a canceled request, so the request's memory budget does not cover it.
@@ -252,9 +249,9 @@ impl Readers {
             return done;
         };
 
-        let shared = shared.clone();
+        let handles = self.handles.clone();
         let job = Job::Step(Box::new(move |yield_hook| {
-            prefetch.run(&shared.applied.load_full(), yield_hook);
+            prefetch.run(&handles.applied.load_full(), yield_hook);
             drop(permit);
             let _ = out.send(());
         }));
@@ -340,21 +337,21 @@ fn track_open_read<T>(read: impl FnOnce() -> T) -> T {
     result
 }
 
-fn run_job(shared: &Shared, job: Job, delay: &dyn Fn(DelayedRead)) {
-    let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
+fn run_job(handles: &Handles, job: Job, delay: &dyn Fn(DelayedRead)) {
+    let yield_hook: YieldHook<'_> = &|bytes| handles.scheduler.step(bytes);
 
     match job {
         Job::Read { responder, principal, request } => {
-            let applied = shared.applied.load_full();
-            serve_read(shared, applied, vec![(responder, principal)], &request, delay)
+            let applied = handles.applied.load_full();
+            serve_read(handles, applied, vec![(responder, principal)], &request, delay)
         }
         Job::Step(step) => step(yield_hook),
         Job::History { job, reply } => {
-            let applied = shared.applied.load_full();
+            let applied = handles.applied.load_full();
             let result: HistoryResult = match job.run_throttled(&*applied, yield_hook) {
                 Ok(result) => result,
                 Err(e) => {
-                    shared.lifecycle.fail(e.into());
+                    handles.lifecycle.fail(e.into());
                     return;
                 }
             };
@@ -367,13 +364,13 @@ fn run_job(shared: &Shared, job: Job, delay: &dyn Fn(DelayedRead)) {
 
 /// Executes `request` once and sends the result to all `waiters`.
 fn serve_read(
-    shared: &Shared,
+    handles: &Handles,
     applied: Arc<Applied>,
     mut waiters: Vec<Waiter>,
     request: &Request,
     delay: &dyn Fn(DelayedRead),
 ) {
-    let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
+    let yield_hook: YieldHook<'_> = &|bytes| handles.scheduler.step(bytes);
 
     // Skip canceled reads, so that they do not compete with their own retries.
     waiters.retain(|(responder, _)| !responder.is_canceled());
@@ -390,7 +387,7 @@ fn serve_read(
     // Only the first part of a large range is read for those that can fetch the rest later.
     let (in_parts, whole) = permitted.into_iter().partition(|(waiter, _)| reads_in_parts(waiter));
     for (waiters, window_bytes) in [(in_parts, RANGE_WINDOW_BYTES), (whole, usize::MAX)] {
-        let read = Read { shared, applied: &applied, request, window_bytes };
+        let read = Read { handles, applied: &applied, request, window_bytes };
         let waiters = read.reserve(waiters, delay);
         read.respond_to(waiters);
     }
@@ -404,7 +401,7 @@ fn reads_in_parts(responder: &Responder) -> bool {
 
 /// One execution of a read, for any number of waiters.
 struct Read<'a> {
-    shared: &'a Shared,
+    handles: &'a Handles,
     applied: &'a Arc<Applied>,
     request: &'a Request,
     window_bytes: usize,
@@ -439,7 +436,7 @@ impl Read<'_> {
     }
 
     fn respond_to(&self, waiters: Vec<Waiter>) {
-        let Read { shared, applied, request, window_bytes } = *self;
+        let Read { handles, applied, request, window_bytes } = *self;
         if waiters.is_empty() {
             return;
         }
@@ -447,22 +444,22 @@ impl Read<'_> {
         let started = Instant::now();
         let result =
             read::run_encoded(applied, request.clone(), window_bytes, &self.keep_going(&waiters));
-        let outcome = result.map_err(|e| client_error(shared, e)).inspect_err(report_limit);
+        let outcome = result.map_err(|e| client_error(handles, e)).inspect_err(report_limit);
 
         // If the response is incomplete, keep its revision readable for the remaining parts.
         if let Ok(Response::LargeRange(range)) = &outcome
             && let Some(rest) = &range.rest
         {
-            shared.applied.register(rest.pin(), applied);
+            handles.applied.register(rest.pin(), applied);
         }
 
         // Respond to each waiter, and charge the scheduler for each copy of the result.
         let outcomes = std::iter::repeat_n(outcome, waiters.len());
         for (n, (outcome, (responder, _))) in outcomes.zip(waiters).enumerate() {
             if n > 0 {
-                shared.scheduler.step(RESPONSE_COST_BYTES);
+                handles.scheduler.step(RESPONSE_COST_BYTES);
             }
-            observe(request, &outcome, (responder.started(), started), shared.limits.slow_apply);
+            observe(request, &outcome, (responder.started(), started), handles.limits.slow_apply);
             responder.respond(outcome);
         }
     }
@@ -473,7 +470,7 @@ impl Read<'_> {
         let canceled = Cell::new(0);
 
         move |bytes| {
-            self.shared.scheduler.step(bytes);
+            self.handles.scheduler.step(bytes);
 
             let unchecked = waiters[canceled.get()..].iter();
             let newly_canceled = unchecked.take_while(|(waiter, _)| waiter.is_canceled()).count();
@@ -518,9 +515,9 @@ fn count_ranges(txn: &pb::TxnResponse) -> u64 {
 }
 
 /// Returns the error for the client, or stops the member if the backend has failed.
-pub fn client_error(shared: &Shared, error: store::Error) -> api::Error {
+pub fn client_error(handles: &Handles, error: store::Error) -> api::Error {
     match error {
         store::Error::Refused(error) => error,
-        e => shared.lifecycle.fail(e.into()),
+        e => handles.lifecycle.fail(e.into()),
     }
 }

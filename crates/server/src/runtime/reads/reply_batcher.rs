@@ -12,7 +12,6 @@ use crate::runtime::observation::member_metrics::report_limit;
 use crate::runtime::observation::request_steps;
 use crate::runtime::state::request_tracker::Tracker;
 use crate::runtime::state::responder::{Responder, WorkerId, pair_bytes};
-use crate::runtime::state::shared::Shared;
 use grpc::memory::{CallMemory, EXEMPT_BYTES, Purpose};
 use member::Responder as _;
 use member::fair::{Class, FairQueue, Flow};
@@ -163,7 +162,7 @@ impl WatchPriority {
 ///
 /// When the thread is overloaded, the backlog forms here and is served fairly. Clients send new
 /// requests as they get responses, so the thread's other queues stay short.
-pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: Readers) {
+pub async fn deliver(mut deliveries: Deliveries, readers: Readers) {
     let complete = |delivery, now| match delivery {
         Delivery::Response { out, result, started, tracker, .. } => {
             drop(tracker);
@@ -174,7 +173,7 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
             let _ = out.send(result);
         }
         Delivery::Read { responder, principal, request } => {
-            run_read(&shared, &readers, responder, principal, request)
+            run_read(&readers, responder, principal, request)
         }
     };
 
@@ -208,17 +207,11 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
 }
 
 /// Runs a read on this thread if it is cheap, and otherwise queues it for a reader thread.
-pub fn run_read(
-    shared: &Shared,
-    readers: &Readers,
-    responder: Responder,
-    principal: Principal,
-    request: Request,
-) {
+pub fn run_read(readers: &Readers, responder: Responder, principal: Principal, request: Request) {
     let started = Instant::now();
-    shared.scheduler.record_request(started);
+    readers.handles.scheduler.record_request(started);
 
-    let applied = shared.applied.load();
+    let applied = readers.handles.applied.load();
     if let Responder::RangeStream { out, flow, tracker, .. } = responder {
         if let Some(mut tracker) = tracker {
             let permitted = access::check_read(&principal, &request, &applied);
@@ -237,11 +230,11 @@ pub fn run_read(
     let outcome = match read::try_inline(&applied, &request) {
         Some(Ok(response)) if responder.try_reserve(pair_bytes(&response)).is_ok() => Ok(response),
         Some(Err(store::Error::Refused(e))) => Err(e),
-        Some(Err(e)) => Err(shared.lifecycle.fail(e.into())),
+        Some(Err(e)) => Err(readers.handles.lifecycle.fail(e.into())),
         Some(Ok(_)) | None => return readers.run(Job::Read { responder, principal, request }),
     };
 
-    observe(&request, &outcome, (responder.started(), started), shared.limits.slow_apply);
+    observe(&request, &outcome, (responder.started(), started), readers.handles.limits.slow_apply);
     responder.respond(outcome);
 }
 

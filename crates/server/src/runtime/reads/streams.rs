@@ -8,10 +8,10 @@
 //! Every step of a streaming RPC checks the caller's current permissions, so revoking them ends the
 //! stream.
 
+use super::handles::Handles;
 use super::readers::{Readers, client_error};
 use crate::runtime::observation::log_lines::SnapshotSave;
 use crate::runtime::state::db_snapshot::{OutgoingSnapshot, ReadError};
-use crate::runtime::state::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use aws_lc_rs::digest;
 use bytes::Bytes;
@@ -41,7 +41,7 @@ const SNAPSHOT_STEP_BYTES: usize = 8 * SNAPSHOT_MESSAGE_BYTES;
 /// Returns the stream of response messages for a RangeStream `request`. Reading starts when
 /// `admitted` yields the caller's principal, which signals that the published state is new enough.
 pub fn range(
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     readers: Readers,
     admitted: oneshot::Receiver<Result<(Principal, Flow), api::Error>>,
     request: pb::RangeRequest,
@@ -50,10 +50,10 @@ pub fn range(
     let start = async move {
         // Wait for admission, then open a cursor and check the caller's permissions.
         let (principal, flow) = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
-        let applied = shared.applied.load();
+        let applied = handles.applied.load();
         let mut cursor = applied
-            .range_stream(&request, shared.limits.max_request_bytes)
-            .map_err(|e| client_error(&shared, e))?;
+            .range_stream(&request, handles.limits.max_request_bytes)
+            .map_err(|e| client_error(&handles, e))?;
         let request = Request::Range(request);
         access::check_read(&principal, &request, &applied)?;
 
@@ -62,14 +62,14 @@ pub fn range(
         let first = cursor
             .try_next_chunk_inline(&applied)
             .transpose()
-            .map_err(|e| client_error(&shared, e))?;
+            .map_err(|e| client_error(&handles, e))?;
 
         // Leave the other messages to the reader threads.
         let reader = if cursor.is_done() {
             None
         } else {
             let principal = principal.without_auth_revision();
-            Some(RangeReader { shared, principal, request, cursor, memory, flow })
+            Some(RangeReader { handles, principal, request, cursor, memory, flow })
         };
         let rest = remaining_chunks(readers, reader);
 
@@ -112,7 +112,7 @@ async fn in_task<T: Send + 'static>(
 
 /// The part of a RangeStream that is still to be read.
 struct RangeReader {
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     principal: Principal,
     /// The original request, for permission checks.
     request: Request,
@@ -153,7 +153,7 @@ impl RangeReader {
         let mut chunks = Vec::new();
         let mut bytes = 0;
         while bytes < RANGE_STEP_BYTES && !self.cursor.is_done() {
-            let needed = self.cursor.plan_chunk(&self.shared.applied.load())?;
+            let needed = self.cursor.plan_chunk(&self.handles.applied.load())?;
             if chunks.is_empty() && !memory.try_start(needed) {
                 return Ok(RangeStep::NeedsMemory(needed));
             }
@@ -162,13 +162,13 @@ impl RangeReader {
             }
 
             failpoint::point!("beforeRangeStreamChunk");
-            let applied = self.shared.applied.load_full();
+            let applied = self.handles.applied.load_full();
             access::check_read(&self.principal, &self.request, &applied)?;
 
             let chunk = self
                 .cursor
                 .next_chunk(&applied, yield_hook)
-                .map_err(|e| client_error(&self.shared, e))?;
+                .map_err(|e| client_error(&self.handles, e))?;
             applied.drop_throttled(yield_hook);
 
             bytes += chunk.as_ref().map_or(0, pb::RangeResponse::encoded_len);
@@ -192,7 +192,7 @@ enum RangeStep {
 /// Once the response's revision is compacted, it pins backend pages. All remaining parts are then
 /// read at once if there is memory for them, so that the client may take as long as it likes.
 pub fn range_rest(
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     readers: Readers,
     mut cursor: RangeCursor,
     owner: Owner,
@@ -200,7 +200,7 @@ pub fn range_rest(
     let flow = Flow { user: cursor.user, client: owner.id(), class: Class::Read };
 
     let read_parts = move |sender: mpsc::Sender<Bytes>| async move {
-        let mut compactions = shared.applied.compactions();
+        let mut compactions = handles.applied.compactions();
         let revision = cursor.pin().revision();
 
         // After a compaction, the remaining parts are buffered if their memory can be reserved.
@@ -223,7 +223,7 @@ pub fn range_rest(
                 }
             }
 
-            let (part, advanced) = read_part(shared.clone(), &readers, flow, cursor).await?;
+            let (part, advanced) = read_part(handles.clone(), &readers, flow, cursor).await?;
             cursor = advanced;
 
             if reservation.is_some() {
@@ -257,17 +257,17 @@ pub fn range_rest(
 /// Reads the next part of a large Range response on a reader thread, and returns it with the
 /// advanced cursor.
 async fn read_part(
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     readers: &Readers,
     flow: Flow,
     mut cursor: RangeCursor,
 ) -> Result<(Bytes, RangeCursor), api::Error> {
     let read = readers.range_step(flow, move |yield_hook| {
-        let part = cursor.next_window(&shared.applied.load_full(), &|bytes| {
+        let part = cursor.next_window(&handles.applied.load_full(), &|bytes| {
             yield_hook(bytes);
             true
         });
-        let part = part.map_err(|e| client_error(&shared, e))?;
+        let part = part.map_err(|e| client_error(&handles, e))?;
         Ok((part, cursor))
     });
     read.await
@@ -276,7 +276,7 @@ async fn read_part(
 /// Returns the messages of a database snapshot, followed by one with its SHA-256 digest. `opened`
 /// yields the caller, the snapshot and its storage version.
 pub fn snapshot(
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     readers: Readers,
     owner: Owner,
     opened: impl Future<Output = Result<(Principal, OutgoingSnapshot, String), api::Error>>
@@ -290,7 +290,7 @@ pub fn snapshot(
         let log = SnapshotSave::start(db_snapshot.size(), &version);
         let reader = SnapshotReader {
             owner,
-            shared,
+            handles,
             principal,
             db_snapshot,
             version,
@@ -314,7 +314,7 @@ pub fn snapshot(
 /// The part of a Snapshot stream that is still to be read.
 struct SnapshotReader {
     owner: Owner,
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     principal: Principal,
     db_snapshot: OutgoingSnapshot,
     version: String,
@@ -342,7 +342,7 @@ impl SnapshotReader {
         mut memory: Reservation,
         yield_hook: YieldHook<'_>,
     ) -> Result<(Vec<pb::SnapshotResponse>, Option<SnapshotReader>), api::Error> {
-        self.check_access(&self.shared.applied.load())?;
+        self.check_access(&self.handles.applied.load())?;
 
         let total = self.db_snapshot.size();
         let step_bytes = (total - self.sent).min(SNAPSHOT_STEP_BYTES as u64);
@@ -351,7 +351,7 @@ impl SnapshotReader {
             ReadError::Aborted => {
                 api::Error::Coded(api::Code::Unavailable, error.to_string().into())
             }
-            ReadError::Disk(e) => client_error(&self.shared, e),
+            ReadError::Disk(e) => client_error(&self.handles, e),
         })?;
 
         memory.set_purpose(Purpose::Transit);
@@ -377,7 +377,7 @@ impl SnapshotReader {
         let checksum = Bytes::copy_from_slice(self.digest.finish().as_ref());
         messages.push(message(checksum, 0));
         self.log.finish();
-        self.shared.journal.record_backup("a client downloaded a snapshot");
+        self.handles.journal.record_backup("a client downloaded a snapshot");
         metrics::BACKEND_SNAPSHOT.observe_seconds(self.started.elapsed());
         Ok((messages, None))
     }

@@ -1,5 +1,6 @@
 //! Starts a member's threads and sockets from a validated configuration, and shuts them down.
 
+use super::handles::{self, BackupSecret};
 use super::join;
 use super::repair;
 use crate::config::gates::Gate;
@@ -9,6 +10,7 @@ use crate::runtime::clients::handler::Handler;
 use crate::runtime::clients::inspection::{self, Inspector};
 use crate::runtime::clients::net;
 use crate::runtime::clients::relocation::Addresses;
+use crate::runtime::clients::shared::Shared;
 use crate::runtime::engine::core;
 use crate::runtime::engine::load::Load;
 use crate::runtime::engine::stepping::Stepper;
@@ -32,13 +34,16 @@ use crate::runtime::process::scheduler::Scheduler;
 use crate::runtime::process::threads::{spawn, spawn_in};
 use crate::runtime::reads::readers::Readers;
 use crate::runtime::reads::reply_batcher;
+use crate::runtime::state::applied::AppliedState;
 use crate::runtime::state::auth::Auth;
 use crate::runtime::state::db_snapshot;
 use crate::runtime::state::inbox::Inbox;
+use crate::runtime::state::limits::Limits;
+use crate::runtime::state::members::DialedMembers;
+use crate::runtime::state::request_tracker::Tracking;
 use crate::runtime::state::responder::{Responder, WorkerId};
 use crate::runtime::state::security;
 use crate::runtime::state::security::Credentials;
-use crate::runtime::state::shared::{AppliedState, Limits, Shared};
 use crate::runtime::state::status::Status;
 use crate::runtime::state::tenant_limits::TenantLimits;
 use crate::runtime::state::wal_queue::{self, WalQueue};
@@ -126,7 +131,7 @@ pub fn run(
     };
 
     // The process may exit before `serve` returns.
-    let audit = running.lock().as_ref().and_then(|shared| shared.audit.clone());
+    let audit = running.lock().as_ref().and_then(|shared| shared.tracking.audit.clone());
     let close_audit = audit.map(CloseGuard);
 
     // A recovery is not a failure. It needs the files, which the threads must release first.
@@ -209,7 +214,8 @@ fn serve(
     // Create the state and the queues that connect the threads.
     let parallelism = Parallelism::within(config.memory_plan());
     let shared = shared_state(config, lifecycle, &credentials, &member, clock, parallelism.cpus)?;
-    let shared = Arc::new(Shared { tenant_limits, audit, pending_io, ..shared });
+    let tracking = Arc::new(Tracking { applied: shared.applied.clone(), tenant_limits, audit });
+    let shared = Arc::new(Shared { tracking, pending_io, ..shared });
     *running.lock() = Some(shared.clone());
     let (inbox, messages) = queue(config.memory_plan().queued_requests().max(INBOX_MIN));
     let (jobs, job_queue) = bounded(2);
@@ -218,7 +224,7 @@ fn serve(
         StopThreads { shared: shared.clone(), streams: streams.clone(), inbox: inbox.clone() };
 
     // Start the worker threads.
-    let readers = Readers::new(parallelism, &shared);
+    let readers = Readers::new(parallelism, &handles::for_reads(&shared));
     let stepper = Stepper::new(inbox.clone());
     let (wal_queue, wal_messages) = wal_queue::channel();
     let addresses = Addresses::new(config, member.peer_flags().clone());
@@ -234,6 +240,7 @@ fn serve(
         stepper: &stepper,
         wal: &wal_queue,
         inspector: &inspector,
+        backup_secret: BackupSecret::default(),
     };
     wiring.start_monitor()?;
     wiring.start_limits_monitor()?;
@@ -252,13 +259,17 @@ fn serve(
     // Start the core thread and its helpers.
     let wal =
         WalThread::start(wal, wal_queue.clone(), wal_messages, stepper.clone(), lifecycle.clone())?;
-    corruption::start(config, checker, &shared, &inbox)?;
+    corruption::start(config, checker, handles::for_corruption_checks(&shared), &inbox)?;
     let core = core::Core {
         backup: wiring.start_backup()?,
         member,
         wal: wal_queue.clone(),
         peers,
-        forwarder: Forwarder::start(shared.clone(), credentials.connector.clone(), inbox.clone())?,
+        forwarder: Forwarder::start(
+            shared.members.clone(),
+            credentials.connector.clone(),
+            inbox.clone(),
+        )?,
         apply_jobs: crate::runtime::engine::apply_thread::start(
             stepper.clone(),
             lifecycle.clone(),
@@ -356,26 +367,25 @@ fn shared_state(
     cpus: usize,
 ) -> Result<Shared, Fatal> {
     let timeout = request_timeout(config);
+    let applied =
+        Arc::new(AppliedState::new(member.applied().clone(), config.quota_bytes(), clock));
 
     Ok(Shared {
-        tenant_limits: None,
-        audit: None,
-        applied: AppliedState::new(member.applied().clone(), config.quota_bytes(), clock),
-        status: Status::new(member, timeout),
+        tracking: Arc::new(Tracking { applied: applied.clone(), tenant_limits: None, audit: None }),
+        members: DialedMembers { applied: applied.clone(), moves: member.moves().clone() },
+        applied,
+        status: Arc::new(Status::new(member, timeout)),
         pending_io: PendingIo::default(),
-        snapshot_save_steps: Default::default(),
-        memory: crate::runtime::process::memory::Memory::new(config.memory_limit),
+        memory: Arc::new(crate::runtime::process::memory::Memory::new(config.memory_limit)),
         lifecycle: lifecycle.clone(),
-        scheduler: Scheduler::new(config.background_cpu_percent, cpus),
-        auth: Auth::new(config, clock, timeout)?,
-        db_snapshots: db_snapshot::DbSnapshots::new(snap_dir(config)),
+        scheduler: Arc::new(Scheduler::new(config.background_cpu_percent, cpus)),
+        auth: Arc::new(Auth::new(config, clock, timeout)?),
+        db_snapshots: Arc::new(db_snapshot::DbSnapshots::new(snap_dir(config))),
         credentials: credentials.clone(),
         stats: Mutex::default(),
-        backup_secret: Mutex::default(),
-        peer_status: Mutex::new(member.peer_status()),
-        moves: member.moves().clone(),
-        backup: Mutex::default(),
-        journal: Journal::new(clock, config.backup_url.clone()),
+        peer_status: Arc::new(Mutex::new(member.peer_status())),
+        backup: Arc::default(),
+        journal: Arc::new(Journal::new(clock, config.backup_url.clone())),
         usage: Arc::default(),
         features: config.feature_gates.all().collect(),
         limits: Limits {
@@ -400,6 +410,7 @@ struct Wiring<'a> {
     stepper: &'a Stepper,
     wal: &'a WalQueue,
     inspector: &'a Arc<Inspector>,
+    backup_secret: BackupSecret,
 }
 
 /// Connects the peer transport to the engine and to the inspections.
@@ -439,7 +450,8 @@ impl Wiring<'_> {
 
         for (n, queue) in queues.into_iter().enumerate() {
             let readers = self.readers.clone();
-            let hub = hub::Runner::new(config, queue, readers, self.shared.clone(), clock);
+            let hub =
+                hub::Runner::new(config, queue, readers, handles::for_watches(self.shared), clock);
             spawn(&format!("watch-hub-{n}"), move || hub.run())?;
         }
         Ok(())
@@ -465,10 +477,10 @@ impl Wiring<'_> {
 
     /// Starts the thread that reloads `--limits-file`, if it is set.
     fn start_limits_monitor(&self) -> Result<(), Fatal> {
-        let Some(limits) = self.shared.tenant_limits.clone() else { return Ok(()) };
+        let Some(limits) = self.shared.tracking.tenant_limits.clone() else { return Ok(()) };
 
         let shared = self.shared.clone();
-        spawn("limits", move || limits.run(&shared))?;
+        spawn("limits", move || limits.run(&shared.applied, &shared.scheduler, &shared.lifecycle))?;
         Ok(())
     }
 
@@ -488,9 +500,9 @@ impl Wiring<'_> {
         jobs: crossbeam_channel::Receiver<Box<member::FlushJob>>,
     ) -> Result<(), Fatal> {
         let inbox = self.inbox.clone();
-        let shared = self.shared.clone();
+        let handles = handles::for_flusher(self.shared);
         spawn("backend-writer", move || {
-            crate::runtime::engine::flusher::run(&jobs, &inbox, shared)
+            crate::runtime::engine::flusher::run(&jobs, &inbox, &handles)
         })?;
         Ok(())
     }
@@ -513,7 +525,7 @@ impl Wiring<'_> {
 
         transport::channel(
             Receivers { inbox: self.inbox.clone(), readers: self.readers.clone(), upcalls },
-            self.shared.clone(),
+            handles::for_peers(self.shared, self.backup_secret.clone()),
             identity,
             snap_dir(self.config),
             heartbeats,
@@ -542,7 +554,7 @@ impl Wiring<'_> {
         crate::runtime::maintenance::backup::start(
             self.config,
             self.identity,
-            self.shared,
+            &handles::for_backup(self.shared, self.backup_secret.clone()),
             self.inbox,
         )
         .map_err(|e| Fatal::Config(e.to_string()))
@@ -560,6 +572,7 @@ impl Wiring<'_> {
             wal: self.wal.clone(),
             waker: Arc::default(),
             streams: streams.clone(),
+            watch_handles: handles::for_watches(self.shared),
             readers: self.readers.clone(),
             shared: self.shared.clone(),
             inspector: self.inspector.clone(),

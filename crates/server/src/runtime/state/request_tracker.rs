@@ -1,7 +1,9 @@
 //! Follows requests and watchers from their admission to their end, for limits and the audit log.
 //! Without either, no tracker is created.
 
-use super::shared::Shared;
+use super::applied::AppliedState;
+use super::tenant_limits::TenantLimits;
+use crate::runtime::observation::audit::AuditLog;
 use api::pb::etcdserverpb as pb;
 use grpc::Caller;
 use member::access::{self, Requester};
@@ -12,6 +14,22 @@ use pb::watch_request::RequestUnion;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+/// The features that follow each request from its admission to its end.
+pub struct Tracking {
+    pub applied: Arc<AppliedState>,
+    /// `None` without `--limits-file`.
+    pub tenant_limits: Option<Arc<TenantLimits>>,
+    /// `None` without `--audit-log-path`.
+    pub audit: Option<Arc<AuditLog>>,
+}
+
+impl Tracking {
+    /// Returns whether requests need a [`Tracker`].
+    pub fn is_enabled(&self) -> bool {
+        self.tenant_limits.is_some() || self.audit.is_some()
+    }
+}
+
 /// Returns the names of the client that `caller` describes and that is `principal`.
 pub fn requester<'a>(caller: &'a Caller, principal: &'a Principal) -> Requester<'a> {
     Requester { user: principal.user_name(), origin: caller.origin.as_ref() }
@@ -20,7 +38,7 @@ pub fn requester<'a>(caller: &'a Caller, principal: &'a Principal) -> Requester<
 /// What one request holds of the limits, and its audit record. Dropping the tracker releases the
 /// former and logs the latter, so both happen however the request ends.
 pub struct Tracker {
-    shared: Arc<Shared>,
+    tracking: Arc<Tracking>,
     permit: Option<Permit>,
     record: Option<Record>,
     /// Whether a blocking audit log has admitted the request, and so must not drop its line.
@@ -35,9 +53,9 @@ impl std::fmt::Debug for Tracker {
 
 impl Tracker {
     /// Starts to track a request. `record` is called only if there is an audit log.
-    pub fn new(shared: &Arc<Shared>, record: impl FnOnce() -> Record) -> Tracker {
-        let record = shared.audit.is_some().then(record);
-        Tracker { shared: shared.clone(), permit: None, record, is_line_required: false }
+    pub fn new(tracking: &Arc<Tracking>, record: impl FnOnce() -> Record) -> Tracker {
+        let record = tracking.audit.is_some().then(record);
+        Tracker { tracking: tracking.clone(), permit: None, record, is_line_required: false }
     }
 
     /// Checks the request against the limits, and keeps its permit.
@@ -49,16 +67,16 @@ impl Tracker {
         requester: Requester<'_>,
         demand: impl Fn(&[Rule], &store::Applied) -> Option<Demand>,
     ) -> Result<(), Refusal> {
-        let Some(limits) = &self.shared.tenant_limits else { return Ok(()) };
+        let Some(limits) = &self.tracking.tenant_limits else { return Ok(()) };
 
-        let admitted = limits.admit(&self.shared, requester, demand);
+        let admitted = limits.admit(&self.tracking.applied, requester, demand);
         self.permit = admitted.inspect_err(|refusal| self.on_result(Err(&refusal.error)))?;
         Ok(())
     }
 
     /// Returns whether the audit log lets the request run now.
     pub fn try_pass_audit(&mut self) -> bool {
-        let (Some(log), Some(record)) = (&self.shared.audit, &self.record) else { return true };
+        let (Some(log), Some(record)) = (&self.tracking.audit, &self.record) else { return true };
         if !log.blocks(record) {
             return true;
         }
@@ -73,7 +91,7 @@ impl Tracker {
     /// The log has stayed stalled.
     pub async fn pass_audit(&mut self) -> Result<(), api::Error> {
         if !self.try_pass_audit()
-            && let Some(log) = &self.shared.audit
+            && let Some(log) = &self.tracking.audit
         {
             log.recovered().await?;
             self.is_line_required = true;
@@ -127,10 +145,10 @@ impl Tracker {
 
 impl Drop for Tracker {
     fn drop(&mut self) {
-        if let (Some(limits), Some(permit)) = (&self.shared.tenant_limits, self.permit.take()) {
-            limits.release(&self.shared, permit);
+        if let (Some(limits), Some(permit)) = (&self.tracking.tenant_limits, self.permit.take()) {
+            limits.release(&self.tracking.applied, permit);
         }
-        if let (Some(log), Some(record)) = (&self.shared.audit, self.record.take()) {
+        if let (Some(log), Some(record)) = (&self.tracking.audit, self.record.take()) {
             log.append(record, self.is_line_required);
         }
     }
@@ -139,7 +157,7 @@ impl Drop for Tracker {
 /// The permits of one stream's watchers. Its watch hub owns it, and so sees a cancellation before
 /// the next creation.
 pub struct WatchTracker {
-    shared: Arc<Shared>,
+    tracking: Arc<Tracking>,
     caller: Caller,
     /// One element for each creation that has no response yet. The hub responds in order.
     creating: VecDeque<Option<Permit>>,
@@ -154,13 +172,13 @@ impl std::fmt::Debug for WatchTracker {
 
 impl WatchTracker {
     /// Returns the tracker for a new stream of `caller`, if it needs one.
-    pub fn new(shared: &Arc<Shared>, caller: &Caller) -> Option<WatchTracker> {
-        if !shared.tracks_requests() {
+    pub fn new(tracking: &Arc<Tracking>, caller: &Caller) -> Option<WatchTracker> {
+        if !tracking.is_enabled() {
             return None;
         }
 
         Some(WatchTracker {
-            shared: shared.clone(),
+            tracking: tracking.clone(),
             caller: Caller { origin: caller.origin.clone(), ..Caller::default() },
             creating: VecDeque::new(),
             watchers: BTreeMap::new(),
@@ -169,8 +187,12 @@ impl WatchTracker {
 
     /// Waits while a stalled audit log blocks `request`. It has no timeout, because clients do not
     /// retry a watcher that was refused.
-    pub async fn pass_audit(shared: &Shared, requester: Requester<'_>, request: &pb::WatchRequest) {
-        if let Some(log) = &shared.audit
+    pub async fn pass_audit(
+        tracking: &Tracking,
+        requester: Requester<'_>,
+        request: &pb::WatchRequest,
+    ) {
+        if let Some(log) = &tracking.audit
             && let Some(RequestUnion::CreateRequest(create)) = &request.request_union
             && log.blocks(&Record::of_watch(requester, create))
         {
@@ -197,9 +219,9 @@ impl WatchTracker {
         };
 
         let requester = requester(&self.caller, principal);
-        let mut tracker = Tracker::new(&self.shared, || Record::of_watch(requester, create));
+        let mut tracker = Tracker::new(&self.tracking, || Record::of_watch(requester, create));
 
-        let mut result = access::check_watch(principal, create, &self.shared.applied.load());
+        let mut result = access::check_watch(principal, create, &self.tracking.applied.load());
         if result.is_ok() {
             let admitted = tracker.check_limits(requester, |_, _| Some(Demand::watcher()));
             result = admitted.map_err(|refusal| refusal.error);
@@ -234,8 +256,8 @@ impl WatchTracker {
     }
 
     fn release(&self, permit: Permit) {
-        if let Some(limits) = &self.shared.tenant_limits {
-            limits.release(&self.shared, permit);
+        if let Some(limits) = &self.tracking.tenant_limits {
+            limits.release(&self.tracking.applied, permit);
         }
     }
 }

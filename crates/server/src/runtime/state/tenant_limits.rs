@@ -1,9 +1,11 @@
 //! Shares the [`Limiter`] between threads, and reloads `--limits-file`.
 
-use super::shared::Shared;
+use super::applied::AppliedState;
 use crate::config::Config;
 use crate::config::limits::{self as file, Error};
 use crate::runtime::process::clock::Clock;
+use crate::runtime::process::lifecycle::Lifecycle;
+use crate::runtime::process::scheduler::Scheduler;
 use api::pb::oxetcdpb::{LimitUsage, LimitsResponse};
 use arc_swap::ArcSwap;
 use member::Fatal;
@@ -104,18 +106,18 @@ impl TenantLimits {
     /// The request is over an enforced limit.
     pub fn admit(
         &self,
-        shared: &Shared,
+        state: &AppliedState,
         requester: Requester<'_>,
         inspect: impl Fn(&[Rule], &Applied) -> Option<Demand>,
     ) -> Result<Option<Permit>, Refusal> {
         let rules = self.rules.load();
-        let inspected = shared.applied.load();
+        let inspected = state.load();
         let Some(mut demand) = inspect(&rules, &inspected) else { return Ok(None) };
         let now_ms = self.clock.now_ms();
 
         // Load the state again under the lock, so that it includes every write that was released.
         let mut limiter = self.limiter.lock();
-        let applied = shared.applied.load();
+        let applied = state.load();
         if !Arc::ptr_eq(&**rules, limiter.rules()) || applied.index() != inspected.index() {
             demand = inspect(limiter.rules(), &applied).unwrap_or_default();
         }
@@ -133,15 +135,15 @@ impl TenantLimits {
     }
 
     /// Frees what `permit` holds.
-    pub fn release(&self, shared: &Shared, permit: Permit) {
+    pub fn release(&self, state: &AppliedState, permit: Permit) {
         let mut limiter = self.limiter.lock();
-        limiter.release(permit, &shared.applied.load());
+        limiter.release(permit, &state.load());
     }
 
     /// Returns the response to `Usage.Limits` without its header. It scans the key index.
-    pub fn report(&self, shared: &Shared, yield_hook: YieldHook<'_>) -> LimitsResponse {
+    pub fn report(&self, state: &AppliedState, yield_hook: YieldHook<'_>) -> LimitsResponse {
         let survey = self.limiter.lock().survey(self.clock.now_ms());
-        let applied = shared.applied.load_full();
+        let applied = state.load_full();
         let usages = survey.report(&applied, yield_hook);
         applied.drop_throttled(yield_hook);
 
@@ -188,12 +190,12 @@ impl TenantLimits {
     }
 
     /// Reloads the file and measures the use of the limits until the member stops.
-    pub fn run(&self, shared: &Shared) {
+    pub fn run(&self, state: &AppliedState, scheduler: &Scheduler, lifecycle: &Lifecycle) {
         let mut last_read = None;
         let mut last_loaded = None;
         let mut next_measurement = Instant::now();
 
-        while shared.lifecycle.sleep(POLL_INTERVAL) {
+        while lifecycle.sleep(POLL_INTERVAL) {
             let contents = file::read(&self.path);
             let is_stable = last_read.as_ref() == Some(&contents);
             if is_stable && last_loaded != last_read {
@@ -206,7 +208,7 @@ impl TenantLimits {
 
             let started = Instant::now();
             if started >= next_measurement {
-                self.measure(shared);
+                self.measure(state, scheduler);
                 let pause = started.elapsed() * MEASURE_PAUSE_FACTOR;
                 next_measurement = started + pause.max(MEASURE_INTERVAL);
             }
@@ -230,8 +232,8 @@ impl TenantLimits {
         *self.file_error.lock() = error;
     }
 
-    fn measure(&self, shared: &Shared) {
-        let report = self.report(shared, &|bytes| shared.scheduler.step(bytes));
+    fn measure(&self, state: &AppliedState, scheduler: &Scheduler) {
+        let report = self.report(state, &|bytes| scheduler.step(bytes));
 
         let mut highest_use = BTreeMap::new();
         for LimitUsage { limit, resource, used, .. } in report.usages {

@@ -7,10 +7,10 @@
 //! [`member::watch`] depends.
 
 use super::event_batcher::{Destination, EventBatcher};
+use super::handles::Handles;
 use crate::runtime::process::clock::Clock;
 use crate::runtime::reads::readers::{Job, Readers};
 use crate::runtime::state::request_tracker::{WatchTracker, requester};
-use crate::runtime::state::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::LaggingWatcher;
 use grpc::memory::Reservation;
@@ -205,7 +205,7 @@ impl Streams {
         caller: Caller,
         name: String,
         owner: Owner,
-        shared: Arc<Shared>,
+        handles: Arc<Handles>,
         authenticator: impl Authenticate,
     ) -> grpc::WatchStream {
         let stream = StreamId(self.next.fetch_add(1, Ordering::Relaxed));
@@ -213,7 +213,7 @@ impl Streams {
         let (outputs, responses) = mpsc::channel(STREAM_CHANNEL);
         let taken = Arc::<AtomicUsize>::default();
 
-        let client = Client { caller, name, owner, shared, authenticator };
+        let client = Client { caller, name, owner, handles, authenticator };
         let hub = self.assign_hub();
         let consumed = taken.clone();
         runtime.spawn(async move {
@@ -235,7 +235,7 @@ struct Client<A> {
     name: String,
     owner: Owner,
     caller: Caller,
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     authenticator: A,
 }
 
@@ -243,14 +243,19 @@ impl<A: Authenticate> Client<A> {
     /// Returns the principal of `request`, once the audit log lets it run.
     async fn admit(&self, request: &pb::WatchRequest) -> Principal {
         let principal = self.principal().await;
-        WatchTracker::pass_audit(&self.shared, requester(&self.caller, &principal), request).await;
+        WatchTracker::pass_audit(
+            &self.handles.tracking,
+            requester(&self.caller, &principal),
+            request,
+        )
+        .await;
         principal
     }
 
     /// Authenticates the client. This runs for each watch request, because a token can expire while
     /// the stream is open.
     async fn principal(&self) -> Principal {
-        while !self.shared.status.catch_up().await {}
+        while !self.handles.status.catch_up().await {}
 
         if let Caller { token: None, common_name: None, principal: None, .. } = self.caller {
             return Principal::Anonymous;
@@ -285,7 +290,7 @@ async fn forward(
         consumed_responses: taken,
         outstanding: 0,
         overflow: VecDeque::new(),
-        tracker: WatchTracker::new(&client.shared, &client.caller),
+        tracker: WatchTracker::new(&client.handles.tracking, &client.caller),
         _alive: alive,
     };
     let is_open = tokio::select! {
@@ -437,7 +442,7 @@ pub struct Runner {
     reported: Counts,
     reported_pending: usize,
     readers: Readers,
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     clock: Clock,
 }
 
@@ -461,7 +466,7 @@ impl Runner {
         config: Config,
         queue: Queue,
         readers: Readers,
-        shared: Arc<Shared>,
+        handles: Arc<Handles>,
         clock: Clock,
     ) -> Runner {
         // Waking more often would be useless, because ticks are `POLL_INTERVAL_MS` apart.
@@ -479,7 +484,7 @@ impl Runner {
             reported: Counts::default(),
             reported_pending: 0,
             readers,
-            shared,
+            handles,
             clock,
         }
     }
@@ -487,13 +492,13 @@ impl Runner {
     /// Runs the watch hub's event loop until the member closes.
     pub fn run(mut self) {
         let mut effects = Effects::default();
-        while self.shared.lifecycle.phase() < crate::runtime::process::lifecycle::Phase::Closing {
+        while self.handles.lifecycle.phase() < crate::runtime::process::lifecycle::Phase::Closing {
             let message = self.queue.inputs.try_iter().next().or_else(|| self.wait_for_message());
 
             let messages = match self.prepare_batch(message) {
                 Ok(messages) => messages,
                 Err(e) => {
-                    self.shared.lifecycle.fail(e.into());
+                    self.handles.lifecycle.fail(e.into());
                     break;
                 }
             };
@@ -529,7 +534,7 @@ impl Runner {
 
     /// Returns this hub's share of the memory for unread events, if memory is short.
     fn backlog_limit(&self) -> Option<usize> {
-        let memory = &self.shared.memory;
+        let memory = &self.handles.memory;
         memory.is_short().then(|| memory.plan().queue() / self.queue.hubs)
     }
 
@@ -539,7 +544,7 @@ impl Runner {
         /// What Go etcd can hold: 128 responses, each of the largest request.
         const GO_BYTES: usize = 192 << 20;
 
-        let memory = &self.shared.memory;
+        let memory = &self.handles.memory;
         let share = memory.plan().queue() / self.queue.hubs / 4;
         if memory.is_short() { 0 } else { share.min(GO_BYTES) }
     }
@@ -557,7 +562,7 @@ impl Runner {
             };
 
             let mut update = Arc::unwrap_or_clone(update);
-            values.request(self.service.hub(), update.changes_mut(), &self.shared.applied.load());
+            values.request(self.service.hub(), update.changes_mut(), &self.handles.applied.load());
             messages.push(Message::Input(Input::Update(update)));
             if !values.has_capacity() {
                 break;
@@ -577,7 +582,7 @@ impl Runner {
     fn read_missing(&self, values: &mut PrevValues) -> Result<(), store::Error> {
         let missing = values.take_missing();
         let Some((first, others)) = missing.split_first() else { return Ok(()) };
-        let applied = self.shared.applied.load_full();
+        let applied = self.handles.applied.load_full();
 
         let (sender, results) = queue(usize::MAX);
         for &value in others {
@@ -686,7 +691,7 @@ impl Runner {
     }
 
     fn step(&mut self, now_ms: u64, input: Input, effects: &mut Effects) {
-        self.service.step(now_ms, &self.shared.applied.load(), input, effects);
+        self.service.step(now_ms, &self.handles.applied.load(), input, effects);
 
         // A client that has received a response must find its watcher counted or gone.
         self.update_counts(self.service.hub().counts());
@@ -717,7 +722,7 @@ impl Runner {
         // Load the published state once for all credits. It must be reloaded only after a step that
         // subscribes to the `Feed`, and `Input::Credit` never does.
         let now_ms = self.clock.now_ms();
-        let applied = self.shared.applied.load();
+        let applied = self.handles.applied.load();
         for (stream, n) in credits {
             self.service.step(now_ms, &applied, Input::Credit { stream, n }, effects);
         }

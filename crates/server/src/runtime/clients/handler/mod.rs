@@ -9,6 +9,7 @@ mod usage;
 
 use crate::config::Url;
 use crate::runtime::clients::inspection::Inspector;
+use crate::runtime::clients::shared::Shared;
 use crate::runtime::observation::member_metrics;
 use crate::runtime::reads::readers::{Readers, queue_full};
 use crate::runtime::reads::reply_batcher::{self};
@@ -16,7 +17,6 @@ use crate::runtime::reads::streams;
 use crate::runtime::state::auth::{self, AuthOutcome};
 use crate::runtime::state::inbox::Inbox;
 use crate::runtime::state::responder::{Responder, WorkerId};
-use crate::runtime::state::shared::Shared;
 use crate::runtime::state::wal_queue::WalQueue;
 use crate::runtime::watches::hub;
 use api::Identity;
@@ -60,6 +60,7 @@ pub struct Handler {
     pub inbox: Inbox,
     pub wal: WalQueue,
     pub streams: hub::Streams,
+    pub watch_handles: Arc<crate::runtime::watches::handles::Handles>,
     pub readers: Readers,
     pub shared: Arc<Shared>,
     pub inspector: Arc<Inspector>,
@@ -163,13 +164,7 @@ impl Handler {
     fn dispatch(&self, responder: Responder, principal: Principal, request: Request) {
         let can_skip_read_index = self.shared.status.can_read_locally();
         if can_read_directly(&principal, &request, can_skip_read_index) {
-            return reply_batcher::run_read(
-                &self.shared,
-                &self.readers,
-                responder,
-                principal,
-                request,
-            );
+            return reply_batcher::run_read(&self.readers, responder, principal, request);
         }
 
         self.reserve_and_submit(responder, principal, request);
@@ -196,7 +191,7 @@ impl Handler {
 
     /// Reads the records that a write needs, then sends it to the core thread.
     fn prefetch_and_send(&self, prefetch: store::Prefetch, mut call: Call<Responder>) {
-        let done = self.readers.prefetch(call.responder.flow(), prefetch, &self.shared);
+        let done = self.readers.prefetch(call.responder.flow(), prefetch);
 
         let handler = self.clone();
         tokio::spawn(async move {
@@ -372,11 +367,17 @@ impl grpc::MemberApi for Handler {
         let responder = Responder::RangeStream { out, worker: self.worker, flow, tracker: None };
         self.admit(caller, responder, Request::Range(request.clone()));
 
-        streams::range(self.shared.clone(), self.readers.clone(), admitted, request, memory)
+        streams::range(
+            self.readers.handles.clone(),
+            self.readers.clone(),
+            admitted,
+            request,
+            memory,
+        )
     }
 
     fn range_rest(&self, cursor: store::RangeCursor, owner: grpc::Owner) -> ChunkStream<Bytes> {
-        streams::range_rest(self.shared.clone(), self.readers.clone(), cursor, owner)
+        streams::range_rest(self.readers.handles.clone(), self.readers.clone(), cursor, owner)
     }
 
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse> {
@@ -403,7 +404,7 @@ impl grpc::MemberApi for Handler {
             Ok((principal, snapshot, version))
         };
 
-        streams::snapshot(self.shared.clone(), self.readers.clone(), owner, opened)
+        streams::snapshot(self.readers.handles.clone(), self.readers.clone(), owner, opened)
     }
 
     fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Principal> {
@@ -442,7 +443,8 @@ impl grpc::MemberApi for Handler {
 
     fn watch(&self, caller: Caller, client: String, owner: grpc::Owner) -> WatchStream {
         let runtime = tokio::runtime::Handle::current();
-        self.streams.open(&runtime, caller, client, owner, self.shared.clone(), self.clone())
+        let handles = self.watch_handles.clone();
+        self.streams.open(&runtime, caller, client, owner, handles, self.clone())
     }
 
     fn leader_known(&self) -> watch::Receiver<bool> {
@@ -466,7 +468,7 @@ impl grpc::MemberApi for Handler {
     }
 
     fn is_blocked_by_audit(&self) -> Option<bool> {
-        let stats = self.shared.audit.as_ref()?.stats();
+        let stats = self.shared.tracking.audit.as_ref()?.stats();
         stats.is_blocking.then_some(stats.is_stalled)
     }
 
@@ -538,8 +540,8 @@ impl grpc::MemberApi for Handler {
                 self.shared.pending_io.age(),
             ),
             backup: *self.shared.backup.lock(),
-            limits: self.shared.tenant_limits.as_ref().map(|limits| limits.stats()),
-            audit: self.shared.audit.as_ref().map(|log| log.stats()),
+            limits: self.shared.tracking.tenant_limits.as_ref().map(|limits| limits.stats()),
+            audit: self.shared.tracking.audit.as_ref().map(|log| log.stats()),
             cluster_version: applied.cluster_version().map(str::to_owned),
             auth_revision: applied.auth().revision(),
             is_learner: self.shared.status.is_learner(),

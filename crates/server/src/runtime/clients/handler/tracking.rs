@@ -18,12 +18,13 @@ impl Handler {
         principal: Principal,
         request: Request,
     ) {
-        if !self.shared.tracks_requests() {
+        if !self.shared.tracking.is_enabled() {
             return self.dispatch(responder, principal, request);
         }
 
-        let mut tracker = Tracker::new(&self.shared, || self.record(caller, &principal, &request));
-        if self.shared.tenant_limits.is_some() && !caller.is_follow_up() {
+        let mut tracker =
+            Tracker::new(&self.shared.tracking, || self.record(caller, &principal, &request));
+        if self.shared.tracking.tenant_limits.is_some() && !caller.is_follow_up() {
             let requester = requester(caller, &principal);
             responder.set_user(requester.queue_id());
 
@@ -77,13 +78,13 @@ impl Handler {
         category: Category,
     ) -> Tracker {
         let record = || Record::of_call(caller.method, requester(caller, principal), category);
-        Tracker::new(&self.shared, record)
+        Tracker::new(&self.shared.tracking, record)
     }
 
     /// Returns a tracker for an attempt to log in as the user `name`.
     pub(super) fn track_login(&self, caller: &Caller, name: &str) -> Tracker {
         let requester = requester(caller, &Principal::Anonymous);
-        Tracker::new(&self.shared, || Record::of_login(caller.method, requester, name))
+        Tracker::new(&self.shared.tracking, || Record::of_login(caller.method, requester, name))
     }
 }
 

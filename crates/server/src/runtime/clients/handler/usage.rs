@@ -50,12 +50,12 @@ impl grpc::UsageApi for Handler {
     }
 
     fn limits(&self) -> BoxFuture<'_, Result<LimitsResponse, Error>> {
-        let Some(limits) = self.shared.tenant_limits.clone() else {
+        let Some(limits) = self.shared.tracking.tenant_limits.clone() else {
             return Box::pin(std::future::ready(Ok(LimitsResponse::default())));
         };
 
-        let shared = self.shared.clone();
-        Box::pin(self.readers.scan(move |yield_hook| Ok(limits.report(&shared, yield_hook))))
+        let applied = self.shared.applied.clone();
+        Box::pin(self.readers.scan(move |yield_hook| Ok(limits.report(&applied, yield_hook))))
     }
 
     fn activity(&self) -> BoxFuture<'_, Result<ActivityResponse, Error>> {

@@ -2,13 +2,13 @@
 
 mod files;
 
+use super::backup_handles::Handles;
 use crate::config::Config;
 use crate::runtime::observation::journal::Journal;
 use crate::runtime::process::lifecycle::Phase;
 use crate::runtime::state::db_snapshot::OutgoingSnapshot;
 use crate::runtime::state::inbox::Inbox;
 use crate::runtime::state::responder::Responder;
-use crate::runtime::state::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::BackupView;
 use api::{Identity, MemberId};
@@ -47,7 +47,7 @@ const STATUS_POLL: Duration = Duration::from_millis(5);
 pub fn start(
     config: &Config,
     identity: Identity,
-    shared: &Arc<Shared>,
+    handles: &Arc<Handles>,
     inbox: &Inbox,
 ) -> Result<Option<Service>, Error> {
     if config.backup_url.is_empty() {
@@ -57,13 +57,13 @@ pub fn start(
     let layout = Layout::new(&config.data_path(), None);
     let volume = Volume::new(files::load_mount_point(&layout));
     if let Some(secret) = files::load_secret(&layout) {
-        *shared.backup_secret.lock() = Bytes::copy_from_slice(&secret.0);
+        *handles.backup_secret.lock() = Bytes::copy_from_slice(&secret.0);
     }
 
     let settings = config.backup_settings()?;
     let host = LocalMember {
         id: identity.member_id,
-        shared: shared.clone(),
+        handles: handles.clone(),
         inbox: inbox.clone(),
         saved_mount_point: Mutex::new(volume.mount_point()),
         volume,
@@ -78,11 +78,11 @@ pub fn start(
     let origin = Origin {
         cluster_id: identity.cluster_id,
         // The deltas of the entries that the boot has replayed are still to come.
-        base: shared.applied.load().db_snapshot_point(),
+        base: handles.applied.load().db_snapshot_point(),
     };
 
     // A member that has failed must upload nothing more, because its state may be wrong.
-    let failed = shared.lifecycle.flag(Phase::Failed);
+    let failed = handles.lifecycle.flag(Phase::Failed);
     let repository = Repository::open(&config.backup_url)?
         .with_cancellation(failed)
         .with_volume(host.volume.clone());
@@ -116,7 +116,7 @@ fn describe_settings(settings: &Settings) -> Vec<String> {
 
 struct LocalMember {
     id: MemberId,
-    shared: Arc<Shared>,
+    handles: Arc<Handles>,
     inbox: Inbox,
     layout: Layout,
     volume: Volume,
@@ -137,7 +137,7 @@ impl LocalMember {
     ) -> Result<T, Error> {
         let (out, result) = oneshot::channel();
         let call =
-            Call::new(responder(out), Principal::Member, request, self.shared.limits.max_txn_ops);
+            Call::new(responder(out), Principal::Member, request, self.handles.limits.max_txn_ops);
         // If the core has stopped, this drops the responder, which ends the wait.
         let _ = self.inbox.send(Input::Call(call).into());
 
@@ -152,19 +152,20 @@ impl LocalMember {
                 let _ = out.send(result);
             })
         })?;
-        Ok(self.shared.applied.load().point())
+        Ok(self.handles.applied.load().point())
     }
 
     /// Asks all members for their secret, and returns the one with this `id`.
     fn fetch_secret(&self, id: u32) -> Option<Secret> {
-        let members = self.shared.dialed_members();
+        let members = self.handles.members.list();
         let peers = members.iter().filter(|member| member.id != self.id.0);
         let urls: Vec<Url> =
             peers.flat_map(|peer| &peer.peer_ur_ls).flat_map(|u| Url::parse(u)).collect();
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
         let responses = runtime.block_on(async {
-            let client = PeerClient::new(self.shared.credentials.connector.clone(), WAIT / 3, WAIT);
+            let client =
+                PeerClient::new(self.handles.credentials.connector.clone(), WAIT / 3, WAIT);
             join_all(urls.iter().map(|url| rafthttp::backup_secret(&client, url))).await
         });
         runtime.shutdown_background();
@@ -216,12 +217,12 @@ impl Source for LocalMember {
     }
 
     fn facts(&self) -> Result<Facts, Error> {
-        let applied = self.shared.applied.load();
+        let applied = self.handles.applied.load();
         let deadline = Instant::now() + WAIT;
 
         // The core thread publishes the status less often than the state.
-        while Instant::now() < deadline && self.shared.lifecycle.phase() < Phase::Closing {
-            let status = self.shared.peer_status.lock().clone();
+        while Instant::now() < deadline && self.handles.lifecycle.phase() < Phase::Closing {
+            let status = self.handles.peer_status.lock().clone();
             if status.applied.index >= applied.index() {
                 return Facts::of(&status, &applied);
             }
@@ -231,7 +232,7 @@ impl Source for LocalMember {
     }
 
     fn secret(&self, wanted: Option<u32>) -> Result<Secret, Error> {
-        let own = to_secret(&self.shared.backup_secret.lock());
+        let own = to_secret(&self.handles.backup_secret.lock());
         let missing = wanted.filter(|id| own.is_none_or(|own| own.id() != *id));
         let secret = match missing.and_then(|id| self.fetch_secret(id)).or(own) {
             Some(secret) => secret,
@@ -240,7 +241,7 @@ impl Source for LocalMember {
 
         if Some(secret) != own {
             files::save_secret(&self.layout, secret);
-            *self.shared.backup_secret.lock() = Bytes::copy_from_slice(&secret.0);
+            *self.handles.backup_secret.lock() = Bytes::copy_from_slice(&secret.0);
         }
         Ok(secret)
     }
@@ -266,21 +267,21 @@ impl Source for LocalMember {
     }
 
     fn throttle(&self, bytes: usize) {
-        self.shared.scheduler.step(bytes);
+        self.handles.scheduler.step(bytes);
     }
 }
 
 impl Host for LocalMember {
     fn max_buffer_bytes(&self) -> usize {
-        self.shared.memory.plan().queue()
+        self.handles.memory.plan().queue()
     }
 
     fn is_leader(&self) -> bool {
-        self.shared.status.leader() == self.id && self.shared.status.is_caught_up()
+        self.handles.status.leader() == self.id && self.handles.status.is_caught_up()
     }
 
     fn notify(&self, notice: Notice) {
-        record_event(&self.shared.journal, &notice);
+        record_event(&self.handles.journal, &notice);
 
         match notice {
             Notice::Standing(timeline, standing) => log_standing(timeline, &standing),
@@ -310,14 +311,14 @@ impl Host for LocalMember {
 
     fn set_status(&self, status: Status) {
         self.save_new_mount_point();
-        self.shared.journal.set_backup_view(self.view(status.sighting));
+        self.handles.journal.set_backup_view(self.view(status.sighting));
 
         let reported = self.reported_overflows.swap(status.overflows, Ordering::Relaxed);
         if status.overflows > reported {
             metrics::Limit::BackupBuffer.report();
         }
 
-        *self.shared.backup.lock() = Some(metrics::BackupStats {
+        *self.handles.backup.lock() = Some(metrics::BackupStats {
             age: Duration::from_millis(status.age_ms),
             interval: self.interval,
             revision: status.restorable.map_or(0, |object| object.end.revision.0),
