@@ -8,6 +8,7 @@ mod leases;
 mod memory;
 mod prefetch;
 mod previous_values;
+mod quick;
 mod ranges;
 mod scale;
 mod size;
