@@ -1,5 +1,5 @@
-//! The core, which runs consensus. It feeds inputs to the [`Member`] and passes the effects to other
-//! threads; the member makes all decisions. `stepping.rs` says which thread runs it.
+//! The core, which runs consensus. It feeds inputs to the [`Member`] and passes the effects to
+//! other threads; the member makes all decisions. `stepping.rs` says which thread runs it.
 
 use super::load::Load;
 use super::stepping::Stepper;
@@ -17,7 +17,7 @@ use crate::runtime::state::inbox::{Inbox, Message};
 use crate::runtime::state::responder::Responder;
 use crate::runtime::state::wal_queue::WalQueue;
 use api::MemberId;
-use member::{ApplyDone, Effects, Fatal, Input, IoProgress, Member, Output, Verify};
+use member::{ApplyDone, Effects, Fatal, Input, IoProgress, Member, Output, Verify, WalTask};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
@@ -35,6 +35,8 @@ const REMOVED_WAIT: Duration = Duration::from_secs(1);
 pub struct Core {
     pub member: Member<Responder>,
     pub wal: WalQueue,
+    /// The WAL tasks that wait for a later one, which saves a wakeup.
+    pub wal_tasks: Vec<WalTask>,
     pub peers: Peers,
     pub forwarder: Forwarder,
     pub inbox: queue::Receiver<Message>,
@@ -172,7 +174,9 @@ impl Core {
     }
 
     /// Stops the transport, flushes the backend, closes the WAL and fails the pending requests.
-    fn close(self, wal: WalThread) -> Result<(), Fatal> {
+    fn close(mut self, wal: WalThread) -> Result<(), Fatal> {
+        self.wal.push(std::mem::take(&mut self.wal_tasks))?;
+
         let Core { member, peers, inbox, verify, shared, .. } = self;
         drop(peers);
         // Drop the inbox, so that further requests fail immediately.
@@ -349,7 +353,8 @@ impl Core {
     /// Carries out a step's effects.
     fn dispatch(&mut self, effects: Effects<Responder>) -> Result<(), Fatal> {
         self.peers.send(effects.messages, self.load.is_busy());
-        self.wal.push(effects.wal_tasks)?;
+        self.wal_tasks.extend(effects.wal_tasks);
+        self.wal.push_unless_lazy(&mut self.wal_tasks)?;
 
         // Update the health status before a client learns that its defragmentation has finished.
         self.update_health();

@@ -264,6 +264,7 @@ fn serve(
         backup: wiring.start_backup()?,
         member,
         wal: wal_queue.clone(),
+        wal_tasks: Vec::new(),
         peers,
         forwarder: Forwarder::start(
             shared.members.clone(),

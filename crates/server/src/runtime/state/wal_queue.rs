@@ -21,32 +21,29 @@ pub fn channel() -> (WalQueue, queue::Receiver<WalMessage>) {
 }
 
 impl WalQueue {
-    /// Queues `tasks`, and wakes the thread unless all of them can wait.
+    /// Moves `tasks` to the queue, unless all of them can wait for a later one.
+    ///
+    /// # Errors
+    /// The thread has exited.
+    pub fn push_unless_lazy(&self, tasks: &mut Vec<WalTask>) -> Result<(), Fatal> {
+        let can_wait = tasks.iter().all(|task| matches!(task, WalTask::Commit(_)));
+        if can_wait { Ok(()) } else { self.push(std::mem::take(tasks)) }
+    }
+
+    /// Queues `tasks`.
     ///
     /// # Errors
     /// The thread has exited.
     pub fn push(&self, tasks: Vec<WalTask>) -> Result<(), Fatal> {
-        if tasks.is_empty() {
-            return Ok(());
-        }
-
-        let can_wait = tasks.iter().all(|task| matches!(task, WalTask::Commit(_)));
-        if self.0.try_send_without_wake(WalMessage::Tasks(tasks), 0).is_err() {
-            return Err(Fatal::Internal("the WAL thread exited unexpectedly".into()));
-        }
-
-        if !can_wait {
-            self.0.wake();
-        }
-        Ok(())
+        let sent = self.0.send(WalMessage::Tasks(tasks));
+        sent.map_err(|_| Fatal::Internal("the WAL thread exited unexpectedly".into()))
     }
 
     /// Makes the thread offer to step the member, as soon as it has finished its current sync.
     pub fn request_step(&self) {
         if self.0.backlog() == 0 {
-            let _ = self.0.try_send_without_wake(WalMessage::Tasks(Vec::new()), 0);
+            let _ = self.push(Vec::new());
         }
-        self.0.wake();
     }
 
     /// Makes the thread exit after the queued tasks.
