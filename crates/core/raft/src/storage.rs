@@ -4,6 +4,9 @@ use api::raft::{ConfState, Entry, HardState, Snapshot};
 use api::{LogIndex, LogPosition, Term};
 use std::collections::VecDeque;
 
+/// Size at which a run of evicted entries ends, in bytes. It is the precision of their sizes.
+const RUN_BYTES: u64 = 1 << 20;
+
 /// Holds the durable log entries, the latest raft snapshot, and the hard state loaded at startup.
 ///
 /// Entries are contiguous and start right after `base`, which is the last compacted entry or the
@@ -14,14 +17,23 @@ pub struct MemoryStorage {
     snapshot: Snapshot,
     /// Term and index of the entry that precedes the first stored entry.
     base: (Term, LogIndex),
-    /// The last evicted entry of each term that has any, oldest first.
-    evicted_terms: VecDeque<LogPosition>,
-    /// Approximate encoded size of the evicted entries, in bytes.
-    evicted_bytes: u64,
+    /// The evicted entries, oldest first.
+    evicted: VecDeque<EvictedRun>,
     /// The entries that follow the evicted ones.
     entries: VecDeque<Entry>,
     /// Memory used by the entries, in bytes.
     bytes: usize,
+}
+
+/// Consecutive evicted entries of one term. The sizes of single entries are not kept.
+#[derive(Clone, Copy, Debug)]
+struct EvictedRun {
+    first_index: LogIndex,
+    last: LogPosition,
+    /// Encoded size of all entries that were evicted before this run, in bytes.
+    start_bytes: u64,
+    /// Encoded size of this run and all earlier ones, in bytes.
+    end_bytes: u64,
 }
 
 fn memory_size(entry: &Entry) -> usize {
@@ -44,8 +56,7 @@ impl MemoryStorage {
     pub fn apply_snapshot(&mut self, snapshot: Snapshot) {
         self.base = (snapshot.metadata.term, snapshot.metadata.index);
         self.snapshot = snapshot;
-        self.evicted_terms.clear();
-        self.evicted_bytes = 0;
+        self.evicted.clear();
         self.entries.clear();
         self.bytes = 0;
     }
@@ -91,23 +102,32 @@ impl MemoryStorage {
 
     /// Returns the index of the first entry that is neither compacted nor evicted.
     pub fn first_resident_index(&self) -> LogIndex {
-        self.evicted_terms.back().map_or(self.first_index(), |last| last.index + 1)
+        self.evicted.back().map_or(self.first_index(), |run| run.last.index + 1)
     }
 
-    /// Returns the last evicted entry with the term of the one at `index`, if that one is evicted.
-    pub fn last_evicted_in_term_of(&self, index: LogIndex) -> Option<LogPosition> {
-        let position = self.evicted_terms.partition_point(|last| last.index < index);
-        if index < self.first_index() { None } else { self.evicted_terms.get(position).copied() }
+    fn evicted_run(&self, index: LogIndex) -> Option<&EvictedRun> {
+        let position = self.evicted.partition_point(|run| run.last.index < index);
+        if index < self.first_index() { None } else { self.evicted.get(position) }
     }
 
-    /// Returns the number of evicted entries.
-    pub fn evicted_len(&self) -> u64 {
-        self.first_resident_index() - self.first_index()
+    /// If the entry at `index` is evicted, returns an evicted one of its term that is not before
+    /// it.
+    pub fn end_of_evicted_run(&self, index: LogIndex) -> Option<LogPosition> {
+        self.evicted_run(index).map(|run| run.last)
     }
 
-    /// Returns the approximate encoded size of the evicted entries, in bytes.
-    pub fn evicted_bytes(&self) -> u64 {
-        self.evicted_bytes
+    /// Returns the approximate size of the evicted entries after `index` in bytes, if each takes
+    /// `overhead` bytes more than its encoding.
+    pub fn evicted_bytes_after(&self, index: LogIndex, overhead: u64) -> u64 {
+        let first = self.first_index().max(index.saturating_add(1));
+        let (Some(run), Some(newest)) = (self.evicted_run(first), self.evicted.back()) else {
+            return 0;
+        };
+
+        let entry_bytes =
+            (run.end_bytes - run.start_bytes) / (run.last.index + 1 - run.first_index);
+        let in_run = entry_bytes * (run.last.index + 1 - first);
+        in_run + newest.end_bytes - run.end_bytes + overhead * (newest.last.index + 1 - first)
     }
 
     /// Returns the index of the last entry, or `first_index() - 1` if the log is empty.
@@ -122,7 +142,7 @@ impl MemoryStorage {
             return Some(base_term);
         }
 
-        if let Some(last) = self.last_evicted_in_term_of(index) {
+        if let Some(last) = self.end_of_evicted_run(index) {
             return Some(last.term);
         }
 
@@ -205,24 +225,59 @@ impl MemoryStorage {
             let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= last) else { break };
             self.bytes -= memory_size(&entry);
 
-            self.evicted_terms.pop_back_if(|last| last.term == entry.term);
-            self.evicted_terms.push_back(entry.position());
-            self.evicted_bytes += entry.encoded_len() as u64;
+            self.add_evicted(&entry);
+        }
+    }
+
+    fn add_evicted(&mut self, entry: &Entry) {
+        let last = entry.position();
+        let start_bytes = self.evicted.back().map_or(0, |run| run.end_bytes);
+        let end_bytes = start_bytes + entry.encoded_len() as u64;
+
+        match self.evicted.back_mut() {
+            Some(run) if run.last.term == last.term && end_bytes - run.start_bytes <= RUN_BYTES => {
+                *run = EvictedRun { last, end_bytes, ..*run };
+            }
+            _ => {
+                let first_index = entry.index;
+                self.evicted.push_back(EvictedRun { first_index, last, start_bytes, end_bytes });
+            }
         }
     }
 
     /// Discards the evicted entries up to `index`.
     fn discard_evicted(&mut self, index: LogIndex) {
         let index = index.min(self.first_resident_index() - 1);
-        let Some(last) = self.last_evicted_in_term_of(index) else { return };
-
-        // The sizes of single entries are not kept, so assume that they are equal.
-        let len = self.evicted_len();
-        let kept = self.first_resident_index() - 1 - index;
-        let kept_bytes = u128::from(self.evicted_bytes) * u128::from(kept) / u128::from(len);
-        self.evicted_bytes = kept_bytes as u64;
+        let Some(last) = self.end_of_evicted_run(index) else { return };
 
         self.base = (last.term, index);
-        self.evicted_terms.retain(|last| last.index > index);
+        while self.evicted.pop_front_if(|run| run.last.index <= index).is_some() {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_of_evicted_entries_survive_a_change_of_size_and_a_compaction() {
+        let entry = |index, bytes| Entry {
+            term: Term(1 + index / 5000),
+            index: LogIndex(index),
+            data: vec![0; bytes].into(),
+            ..Entry::default()
+        };
+        let mut storage = MemoryStorage::new();
+        storage.extend((1..=10_000).map(|index| entry(index, 100)));
+        storage.extend((10_001..=10_020).map(|index| entry(index, 1_000_000)));
+
+        storage.evict(LogIndex(10_020), 0, 0);
+        storage.compact(LogIndex(4000));
+
+        let megabytes = |index| storage.evicted_bytes_after(LogIndex(index), 0) / 1_000_000;
+        assert_eq!([0, 10_000, 10_010, 10_020].map(megabytes), [20, 20, 10, 0]);
+
+        let terms = [3999, 4000, 4999, 5000, 10_020].map(|index| storage.term(LogIndex(index)));
+        assert_eq!(terms, [None, Some(Term(1)), Some(Term(1)), Some(Term(2)), Some(Term(3))]);
     }
 }

@@ -83,7 +83,7 @@ impl<T> Member<T> {
     pub(crate) fn start_log_reads(&mut self) {
         let storage = self.raft.storage();
         let CatchUp { followers, bookmarks, .. } = &mut self.catch_up;
-        if self.leader_term.is_none() || storage.evicted_len() == 0 {
+        if self.leader_term.is_none() || storage.first_index() == storage.first_resident_index() {
             followers.retain(|_, follower| follower.is_reading);
             return bookmarks.clear();
         }
@@ -105,7 +105,7 @@ impl<T> Member<T> {
             }
             follower.is_reading = true;
 
-            let last_evicted = storage.last_evicted_in_term_of(next).expect("the entry is evicted");
+            let last_evicted = storage.end_of_evicted_run(next).expect("the entry is evicted");
             let lookup = Lookup {
                 term: last_evicted.term,
                 indexes: next..=last_evicted.index,

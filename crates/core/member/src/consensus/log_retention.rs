@@ -13,13 +13,15 @@ use api::LogIndex;
 use api::raft::{Snapshot, SnapshotMetadata};
 use bytes::Bytes;
 use raft::MemoryStorage;
-use raft::progress::ProgressState;
+use raft::progress::{Progress, ProgressState};
 
 /// Number of applied entries between compactions of the in-memory raft log (etcd
 /// `memorySnapshotCount`).
 pub const RELEASE_ENTRIES: u64 = 100;
 /// Bytes of the WAL that the default `--max-wals` keeps at least.
 const WAL_BYTES_KEPT: u64 = 256_000_000;
+/// Bytes that an entry takes in the WAL beyond its encoding, at most.
+const WAL_OVERHEAD: u64 = wal::RECORD_OVERHEAD_BYTES as u64;
 /// Minimum number of bytes of the WAL that are retained for a follower with a database snapshot.
 const TRANSFER_BYTES_MIN: u64 = 1 << 30;
 /// Multiple of the database's size that is retained for a follower with a database snapshot. A
@@ -38,18 +40,21 @@ pub enum LogRetention {
     ExtraSegments,
 }
 
-/// Returns the index up to which evicted entries must be discarded so that the others take about
+/// Returns the index up to which evicted entries must be discarded so that the others take at most
 /// `max_bytes`, if each takes `overhead` bytes more than its encoding.
 fn oldest_excess(storage: &MemoryStorage, max_bytes: u64, overhead: u64) -> LogIndex {
-    let entry_bytes = storage.evicted_bytes().checked_div(storage.evicted_len()).unwrap_or(0);
-    let fitting = max_bytes / (entry_bytes + overhead).max(1);
+    let mut low = storage.first_index() - 1;
+    let mut high = storage.first_resident_index() - 1;
 
-    (storage.first_resident_index() - 1).saturating_sub(fitting)
-}
-
-/// Returns the approximate size of the evicted entries in the WAL, in bytes.
-fn evicted_wal_bytes(storage: &MemoryStorage) -> u64 {
-    storage.evicted_bytes() + storage.evicted_len() * wal::RECORD_OVERHEAD_BYTES as u64
+    while low < high {
+        let middle = low + (high - low) / 2;
+        if storage.evicted_bytes_after(middle, overhead) <= max_bytes {
+            high = middle;
+        } else {
+            low = middle + 1;
+        }
+    }
+    low
 }
 
 impl<T> Member<T> {
@@ -66,8 +71,10 @@ impl<T> Member<T> {
         let retained_after = self.outgoing_snapshots.retained_after()?;
         let storage = self.raft.storage();
 
+        // Retention ends when it has taken as much disk space as the WAL has left.
         let max_bytes = self.db_bytes().saturating_mul(TRANSFER_FACTOR).max(TRANSFER_BYTES_MIN);
-        let fits = evicted_wal_bytes(storage) <= max_bytes && self.has_space_to_retain();
+        let max_bytes = max_bytes.min(self.space.wal_free_bytes());
+        let fits = storage.evicted_bytes_after(retained_after, WAL_OVERHEAD) <= max_bytes;
         fits.then(|| storage.first_index().max(retained_after + 1))
     }
 
@@ -75,24 +82,17 @@ impl<T> Member<T> {
     fn retains_for_absent_follower(&self) -> bool {
         let storage = self.raft.storage();
         let evicted = storage.first_index()..storage.first_resident_index();
-        let needs_evicted = |progress: &raft::progress::Progress| match progress.state {
+        let needs_evicted = |progress: &Progress| match progress.state {
             ProgressState::Probe => evicted.contains(&progress.next),
-            ProgressState::Replicate => {
-                evicted.contains(&(progress.match_index.max(progress.assumed_match) + 1))
-            }
+            ProgressState::Replicate => evicted.contains(&(progress.match_index + 1)),
             ProgressState::Snapshot => false,
         };
 
         self.config.tuning.log_retention == LogRetention::ExtraSegments
             && self.leader_term.is_some()
             && !self.space.is_low()
-            && self.has_space_to_retain()
+            && storage.evicted_bytes_after(LogIndex(0), WAL_OVERHEAD) <= self.space.wal_free_bytes()
             && self.raft.progress().any(|(_, progress)| needs_evicted(progress))
-    }
-
-    /// Retention ends when it has taken as much disk space as the WAL has left.
-    fn has_space_to_retain(&self) -> bool {
-        evicted_wal_bytes(self.raft.storage()) <= self.space.wal_free_bytes()
     }
 
     /// Returns the size that a database snapshot would have, in bytes.
@@ -174,8 +174,8 @@ impl<T> Member<T> {
         // These entries cannot be read from the WAL.
         let mut unreadable = self.catch_up.last_ambiguous.min(storage.first_resident_index() - 1);
         if self.first_retained_index().is_none() {
-            let overhead = wal::RECORD_OVERHEAD_BYTES as u64;
-            unreadable = unreadable.max(oldest_excess(storage, WAL_BYTES_KEPT, overhead));
+            let max_bytes = WAL_BYTES_KEPT.saturating_sub(storage.bytes() as u64);
+            unreadable = unreadable.max(oldest_excess(storage, max_bytes, WAL_OVERHEAD));
         }
 
         unwanted.max(unreadable)

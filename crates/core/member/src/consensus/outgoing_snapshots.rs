@@ -65,10 +65,11 @@ impl OutgoingSnapshots {
     /// Returns the index after which the raft log must be retained, so that followers can continue
     /// after their snapshots. This starts as soon as raft requests a snapshot.
     pub fn retained_after(&self) -> Option<LogIndex> {
-        if self.has_requests() || !self.flushing.is_empty() {
-            return Some(LogIndex(0));
-        }
-        self.sent.values().map(|sent| sent.acknowledged).min()
+        let unsent = self.requested.values().chain(&self.flushing);
+        let unsent = unsent.filter_map(|message| Some(message.snapshot.as_ref()?.metadata.index));
+
+        let sent = self.sent.values().map(|sent| sent.index.max(sent.acknowledged));
+        unsent.chain(sent).min()
     }
 
     /// Drops the snapshot requests that were not made in the current leader term.

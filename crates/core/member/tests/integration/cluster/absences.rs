@@ -145,6 +145,30 @@ fn explicit_number_of_segments_is_honored() {
 }
 
 #[test]
+fn leader_with_little_disk_space_retains_what_follows_a_snapshot() {
+    let mut cluster = start(LogRetention::ExistingSegments);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 3050);
+    purge(&mut cluster);
+    cluster.node(1).disk.inject(disk::Fault::Full(1 << 20));
+    purge(&mut cluster);
+
+    cluster.isolated.clear();
+    while cluster.inflight_snapshots.is_empty() {
+        cluster.advance(TICK_MS);
+        cluster.run_flush_job(1);
+    }
+    for _ in 0..3 * CATCHUP_ENTRIES {
+        cluster.put(1, "k");
+    }
+    cluster.advance(1000);
+
+    let (message, _) = &cluster.inflight_snapshots[0];
+    let index = message.snapshot.as_ref().unwrap().metadata.index;
+    assert!(cluster.node(1).member.raft().storage().first_resident_index() <= index + 1);
+}
+
+#[test]
 fn segments_are_not_kept_on_a_disk_that_is_nearly_full() {
     let mut cluster = start(LogRetention::ExtraSegments);
     cluster.isolated.insert(3);
