@@ -306,8 +306,11 @@ impl<T: Responder> Member<T> {
     /// Recomputes how many writes may proceed before the next step.
     fn update_backpressure(&mut self) {
         let status = self.apply.status();
-        let frozen_bytes = status.unflushed_bytes - status.overlay_bytes;
-        self.backpressure.update_flush_backlog(status.overlay_bytes, frozen_bytes);
+
+        // A flush that waits for the WAL says nothing about the speed of the backend.
+        let is_flushing = !self.writer.awaits_wal();
+        let new_bytes = if is_flushing { status.overlay_bytes } else { status.unflushed_bytes };
+        self.backpressure.update_flush_backlog(new_bytes, status.unflushed_bytes - new_bytes);
 
         // The raft log exceeds its limit only by unapplied entries. If none of them is committed,
         // they may need a new leader's first entry, which must then be accepted.

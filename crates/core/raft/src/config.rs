@@ -79,9 +79,11 @@ pub struct Config {
     /// Whether a follower leaves an append unanswered if it only raises the commit index. The
     /// response would repeat an acknowledgment, and cost both nodes a wakeup for each write.
     pub skip_repeated_acks: bool,
-    /// Whether a leader that was elected by a transfer pipelines entries to its predecessor at
-    /// once. Both have the same log, and a predecessor whose disk hangs cannot answer a probe.
-    pub trust_transfers: bool,
+    /// Whether a follower reports what promises nothing without waiting for its disk: rejections,
+    /// and in heartbeat responses how far its unsynced log matches. The leader can then end
+    /// probing, and keep a follower with a frozen disk supplied. etcd-io/raft ignores the second
+    /// report.
+    pub report_unsynced: bool,
     /// Whether to append a conf change without checking it, even if an earlier one is not yet
     /// applied.
     pub disable_conf_change_validation: bool,
@@ -112,7 +114,7 @@ impl Default for Config {
             fence_proposals: false,
             batch_appends: false,
             skip_repeated_acks: false,
-            trust_transfers: false,
+            report_unsynced: false,
             disable_conf_change_validation: false,
             log_level: None,
         }

@@ -150,14 +150,10 @@ impl Raft {
         assert!(self.role == Role::Candidate, "only a candidate can become leader");
         assert!(self.log.unstable.snapshot().is_none(), "a candidate has no unstable snapshot");
 
-        let transferor = self.transferor;
         self.reset(self.term);
         self.leader = self.id;
         self.role = Role::Leader;
 
-        if let Some(predecessor) = self.tracker.progress.get_mut(&transferor) {
-            predecessor.skip_probe();
-        }
         if let Some(own) = self.tracker.progress.get_mut(&self.id) {
             own.become_replicate();
             own.recent_active = true;

@@ -43,9 +43,6 @@ impl Raft {
                 );
                 // Skip PreVote, because the leader itself requested this election.
                 self.maybe_campaign(Campaign::Transfer);
-                if self.role == Role::Candidate && self.config.trust_transfers {
-                    self.transferor = m.from;
-                }
             }
             T::MsgReadIndexResp if self.can_confirm_leader() => {
                 let request_ctx = m.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
@@ -121,8 +118,25 @@ impl Raft {
     }
 
     fn acknowledge(&mut self, to: MemberId, index: LogIndex) {
+        // Repetitions would pile up behind a hung disk, and say no more than the queued response.
+        if self.unsynced_match() >= Some(index) {
+            return;
+        }
+
+        let is_first = self.acknowledged == LogIndex(0);
         self.acknowledged = index;
         self.send(Message { kind: MessageType::MsgAppResp, to, index, ..Message::default() });
+
+        // A new leader would otherwise wait for the next heartbeat to learn of the match.
+        if is_first && self.unsynced_match().is_some() {
+            self.respond_to_heartbeat(to, Bytes::new());
+        }
+    }
+
+    /// Returns the index of the last acknowledgment, if it waits for the disk and may be reported.
+    fn unsynced_match(&self) -> Option<LogIndex> {
+        let is_unsynced = self.log.stable_index().is_some_and(|stable| stable < self.acknowledged);
+        (is_unsynced && self.config.report_unsynced).then_some(self.acknowledged)
     }
 
     fn handle_append(&mut self, m: Message) {
@@ -196,10 +210,15 @@ impl Raft {
 
         // Returning the context confirms the leader's pending reads.
         let context = if self.can_confirm_leader() { m.context } else { Bytes::new() };
+        self.respond_to_heartbeat(m.from, context);
+    }
+
+    fn respond_to_heartbeat(&mut self, to: MemberId, context: Bytes) {
         self.send(Message {
             kind: MessageType::MsgHeartbeatResp,
-            to: m.from,
+            to,
             context,
+            reject_hint: self.unsynced_match().unwrap_or_default(),
             ..Message::default()
         });
     }

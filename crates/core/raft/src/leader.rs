@@ -282,6 +282,9 @@ impl Raft {
         if let Some(progress) = self.tracker.progress.get_mut(&m.from) {
             progress.recent_active = true;
             progress.paused = false;
+            if m.reject_hint <= last {
+                progress.assume_match(m.reject_hint);
+            }
 
             // Send another append in case one was lost. It is empty if the inflight window is full.
             let is_behind = progress.match_index < last;

@@ -39,7 +39,7 @@
 //! * Even a sole voter delays reads until its first commit of the term, and a removed leader never
 //!   counts as the sole voter.
 //! * A voter counts toward the quorum for its own reads, which saves a round trip.
-//! * A leader can [skip probing](Config::trust_transfers) the node that handed over to it.
+//! * A follower can [report its progress](Config::report_unsynced) before its disk has synced.
 //! * Followers that are [disconnected](RawNode::report_disconnected) from the leader campaign
 //!   early.
 //! * Peer messages that make etcd-io/raft panic are rejected: a commit index beyond the log, a

@@ -3,7 +3,7 @@
 //! ```text
 //!            rejected, unreachable                     no longer in the leader's log
 //!  Replicate ◄──────────────────────► Probe ─────────────────────────────────────► Snapshot
-//!            acknowledged                 ◄─────────────────────────────────────────
+//!            acknowledged, assumed        ◄─────────────────────────────────────────
 //!                                          acknowledged within the log · reported
 //! ```
 //! * *Probe*: the leader sends one `MsgApp` at a time to find where the logs match.
@@ -36,7 +36,7 @@ pub enum ProgressState {
 pub struct Progress {
     /// Highest index up to which the follower's durable log is known to match the leader's.
     pub match_index: LogIndex,
-    /// Index up to which the logs were assumed to match by [`Progress::skip_probe`], or 0.
+    /// Index up to which the follower has reported a match that it has not synced yet, or 0.
     pub assumed_match: LogIndex,
     /// Index of the next entry to send.
     pub next: LogIndex,
@@ -94,11 +94,20 @@ impl Progress {
         self.rewind_to(likely_match.max(self.match_index) + 1);
     }
 
-    /// Switches to the `Replicate` state on the assumption that the follower has the entries before
-    /// `next`. If it rejects an append, probing starts there.
-    pub fn skip_probe(&mut self) {
-        self.reset_state(ProgressState::Replicate);
-        self.assumed_match = self.next - 1;
+    /// Records that the follower has the entries up to `index`, which it may still lose. That ends
+    /// probing, but commits nothing. If it later rejects an append, probing starts there.
+    pub fn assume_match(&mut self, index: LogIndex) {
+        if index <= self.match_index {
+            return;
+        }
+
+        if self.state == ProgressState::Probe && index + 1 >= self.next {
+            self.reset_state(ProgressState::Replicate);
+            self.next = index + 1;
+        }
+        if self.state == ProgressState::Replicate && index < self.next {
+            self.assumed_match = index;
+        }
     }
 
     /// Switches to the `Replicate` state, starting after `match_index`.

@@ -51,8 +51,6 @@ pub(crate) struct Raft {
 
     /// Target of the leadership transfer in progress, or 0 if there is none.
     pub transferee: MemberId,
-    /// On a candidate, the leader that has asked it to campaign, or 0.
-    pub transferor: MemberId,
     /// Highest index that may hold an unapplied conf change. No other conf change is appended until
     /// this index is applied.
     pub pending_conf_index: LogIndex,
@@ -111,7 +109,6 @@ impl Raft {
             failover: None,
             just_disconnected: Default::default(),
             transferee: MemberId::NONE,
-            transferor: MemberId::NONE,
             pending_conf_index: LogIndex(0),
             uncommitted_bytes: 0,
             read_only: ReadOnly::default(),
@@ -185,6 +182,9 @@ impl Raft {
         match message.kind {
             T::MsgVoteResp if failpoint::mutant!("voteBeforeSync") => self.messages.push(message),
             T::MsgAppResp if failpoint::mutant!("ackBeforeSync") => self.messages.push(message),
+            T::MsgAppResp if message.reject && self.config.report_unsynced => {
+                self.messages.push(message)
+            }
             T::MsgAppResp | T::MsgVoteResp | T::MsgPreVoteResp => {
                 self.messages_after_append.push(message)
             }
@@ -215,7 +215,6 @@ impl Raft {
         self.randomize_election_timeout();
         self.failover = None;
         self.transferee = MemberId::NONE;
-        self.transferor = MemberId::NONE;
         self.tracker.reset_votes();
 
         let last = self.log.last_index();

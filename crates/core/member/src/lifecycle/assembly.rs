@@ -139,7 +139,7 @@ pub(super) fn assemble<T>(
         fence_proposals: !failpoint::mutant!("proposalNotFenced"),
         batch_appends: true,
         skip_repeated_acks: true,
-        trust_transfers: true,
+        report_unsynced: true,
         log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };

@@ -90,6 +90,11 @@ impl<T> BackendWriter<T> {
         !matches!(self.job, JobState::Idle)
     }
 
+    /// Returns whether the current job has yet to begin, because it waits for the WAL.
+    pub fn awaits_wal(&self) -> bool {
+        matches!(self.job, JobState::AwaitingSync(_))
+    }
+
     /// Passes `job` to the runtime, after the WAL writer has completed `prerequisite`.
     ///
     /// # Panics

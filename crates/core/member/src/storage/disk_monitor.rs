@@ -58,7 +58,7 @@ impl<T> Member<T> {
             self.transfer_leadership("the disk is full");
         }
 
-        // Followers can still commit, but this leader cannot apply entries or respond to clients.
+        // Followers can still commit, but this leader cannot flush, and soon cannot apply entries.
         // If their disks are slow too, each vote would outlast its election, and none would lead.
         let cx = context!(self);
         if let Some(reason) = stall

@@ -3,7 +3,7 @@
 use super::harness::*;
 use api::MemberId;
 use api::pb::etcdserverpb as pb;
-use member::{Request, Tuning};
+use member::{Input, Request, Tuning};
 
 const ALL: [u64; 3] = [1, 2, 3];
 
@@ -73,7 +73,45 @@ fn hung_leader_serves_on_after_it_has_handed_over() {
     }
 }
 
-/// The new leader assumes that its predecessor has its log, which a crash makes untrue.
+#[test]
+fn hung_follower_serves_on_after_an_election_and_after_lost_messages() {
+    let mut cluster = start(usize::MAX);
+    cluster.stalled.insert(3);
+    cluster.put(1, "key");
+
+    // The follower misses the last entry of the old leader.
+    cluster.isolated.insert(3);
+    cluster.put(1, "missed");
+    cluster.isolated.clear();
+    cluster.call(1, Request::MoveLeader(pb::MoveLeaderRequest { target_id: 2 })).unwrap();
+    for _ in 0..10 {
+        assert_serves(&mut cluster, 3);
+    }
+
+    cluster.isolated.insert(3);
+    cluster.put(2, "missed");
+    cluster.handle(2, Input::Unreachable(MemberId(3)));
+    cluster.isolated.clear();
+    cluster.advance(2 * TICK_MS);
+    for _ in 0..10 {
+        assert_serves(&mut cluster, 3);
+    }
+}
+
+#[test]
+fn heartbeats_queue_nothing_behind_a_hung_wal() {
+    let mut cluster = start(usize::MAX);
+    cluster.stalled.insert(2);
+    cluster.put(1, "key");
+    let queued = cluster.node(2).wal_backlog.len();
+
+    for _ in 0..100 {
+        cluster.submit(1, range("key", false));
+    }
+    assert_eq!(cluster.node(2).wal_backlog.len(), queued);
+}
+
+/// The leader assumes that a follower has what it has reported, which a crash makes untrue.
 #[test]
 fn predecessor_that_crashes_catches_up_without_a_snapshot() {
     let mut cluster = start(usize::MAX);

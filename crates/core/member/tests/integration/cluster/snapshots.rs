@@ -289,7 +289,7 @@ fn snapshot_install_and_pending_flush_do_not_deadlock() {
     // A second `.snap` file is due as soon as the first is written, and waits for the stalled WAL.
     cluster.run_jobs();
     fall_behind(&mut cluster, leader, lagging);
-    cluster.handle(leader, Input::Unreachable(api::MemberId(lagging)));
+    cluster.handle(leader, member::Input::Unreachable(api::MemberId(lagging)));
     deliver_db_snapshot(&mut cluster, lagging);
 
     cluster.stalled.clear();
