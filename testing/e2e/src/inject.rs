@@ -36,6 +36,14 @@ impl Injection {
         Injection::delayed_syncs(server, 1000, files)
     }
 
+    /// Kills `server` while the fault is still in effect.
+    pub fn kill_with(mut self, server: &Server) {
+        server.signal(Signal::KILL);
+
+        // Otherwise strace would wait out the delay of a call before it lets the process exit.
+        let _ = self.0.kill();
+    }
+
     fn delayed_syncs(server: &Server, seconds: u64, files: &[PathBuf]) -> Option<Injection> {
         let inject = format!("inject=fdatasync,fsync:delay_exit={}", seconds * 1_000_000);
         let mut strace = Command::new("strace");

@@ -74,7 +74,7 @@ async fn with_slow_disk(slow: usize) -> Option<(usize, u64)> {
     for (n, client) in clients.into_iter().enumerate() {
         let stats = client.await.expect("the task panicked");
         println!("disk {slow} is slow, through member {n}: {stats:.2?}");
-        assert!(n == slow || stats.puts > 10, "the slow disk stalled the healthy majority");
+        assert!(stats.puts > 10, "the slow disk stalled member {n}");
     }
     let after = (cluster.leader().await, cluster.term().await - term);
     println!("disk {slow} is slow: (leader, terms elapsed) = {after:?}");
@@ -95,4 +95,60 @@ async fn a_leader_with_a_slow_disk_is_replaced() {
     oxetcd_e2e::long_test!();
     let Some((leader, _)) = with_slow_disk(0).await else { return };
     assert_ne!(leader, 0);
+}
+
+#[tokio::test]
+async fn member_with_a_hung_disk_serves_and_returns_with_what_it_has_served() {
+    let dir = TempDir::for_cluster("hung-disk");
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    cluster.ensure_leader(0).await;
+    cluster.assert_consistent().await;
+    let Some(hang) = Injection::hung_syncs(cluster.server(1)) else { return };
+
+    let mut revision = 0;
+    for _ in 0..20 {
+        revision = cluster.put(1, "k").await.expect("a quorum has working disks");
+    }
+
+    hang.kill_with(cluster.server(1));
+    cluster.kill(1);
+    cluster.start(1);
+
+    let read = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+    let response: pb::RangeResponse =
+        cluster.retrying(1).unary(request::RANGE, &read).await.expect("the member has caught up");
+    assert_eq!(response.kvs[0].mod_revision, revision);
+}
+
+#[tokio::test]
+async fn member_that_has_missed_6000_puts_gets_only_the_entries() {
+    use std::os::unix::fs::MetadataExt as _;
+
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::for_cluster("absence");
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    cluster.ensure_leader(1).await;
+    cluster.assert_consistent().await;
+
+    // The leader leaves, as in the last step of a rolling restart.
+    let db = cluster.member_file(1, "snap/db");
+    let old_db = std::fs::File::open(&db).unwrap();
+    cluster.stop(1);
+    cluster.put_with_retry(0, "k").await;
+
+    let mut writers = tokio::task::JoinSet::new();
+    for _ in 0..32 {
+        let client = cluster.retrying(0);
+        writers.spawn(async move {
+            for _ in 0..200 {
+                let put = request::put("k", "v");
+                client.unary::<_, pb::PutResponse>(request::PUT, &put).await.unwrap();
+            }
+        });
+    }
+    writers.join_all().await;
+
+    cluster.start(1);
+    cluster.assert_consistent().await;
+    assert_eq!(db.metadata().unwrap().ino(), old_db.metadata().unwrap().ino());
 }
