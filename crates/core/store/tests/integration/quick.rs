@@ -46,7 +46,8 @@ fn update(target: CompareTarget, operand: TargetUnion) -> pb::InternalRaftReques
     };
     let get = Op::RequestRange(pb::RangeRequest { key: "k".into(), ..Default::default() });
 
-    let txn = pb::TxnRequest { compare: vec![compare], success: ops(put("k", "v")), failure: ops(get) };
+    let txn =
+        pb::TxnRequest { compare: vec![compare], success: ops(put("k", "v")), failure: ops(get) };
     alone(Op::RequestTxn(txn))
 }
 
