@@ -13,7 +13,7 @@ use crate::context::context;
 use crate::reads::read_index::PendingRead;
 use crate::storage::wal_writer;
 use crate::{Fatal, Member, Output, Request, TokenChange, WalTask, WalWriter};
-use api::raft::{Entry, EntryKind, MessageType};
+use api::raft::{Entry, EntryKind, Message, MessageType};
 use api::{LeaseId, LogIndex, LogPosition, MemberId};
 use bytes::Bytes;
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, RawNode, Role};
@@ -152,8 +152,9 @@ impl<T> Member<T> {
             for message in ready.messages {
                 match (message.kind, message.to) {
                     (MessageType::MsgStorageAppend, LOCAL_APPEND_THREAD)
-                        if !ready.must_sync && message.responses.is_empty() =>
+                        if !ready.must_sync && only_commits(&message) =>
                     {
+                        let message = Message { responses: Vec::new(), ..message };
                         self.out.wal_tasks.push(WalTask::Commit(message));
                     }
                     (MessageType::MsgStorageAppend, LOCAL_APPEND_THREAD) => {
@@ -352,6 +353,13 @@ impl<T> Member<T> {
             self.tick_versions();
         }
     }
+}
+
+/// Returns whether nothing waits for `append`, which has no entries, term or vote. Raft's own
+/// response repeats that of an earlier append of this term.
+fn only_commits(append: &Message) -> bool {
+    let is_repeated = |response: &Message| response.kind == MessageType::MsgStorageAppendResp;
+    append.snapshot.is_none() && append.responses.iter().all(is_repeated)
 }
 
 /// Applies a conf change to the store and to raft's configuration.
