@@ -112,6 +112,12 @@ impl Comparison {
             }
         }
 
+        let disputes = evidence.disputed.len();
+        evidence.review_absent(own, peers, voters);
+        if evidence.disputed.len() < disputes {
+            tracing::info!("a dispute has ended, because a majority has this member's data");
+        }
+
         if evidence.disputed.is_empty()
             && let Some(index) = voters.newest_agreement(own)
         {

@@ -91,6 +91,17 @@ impl Voters<'_> {
         })
     }
 
+    /// Returns whether a quorum of voters, none of them a copy, has a state that `own` had at
+    /// `index` or later.
+    fn uphold(&self, own: &MemberStatus, index: LogIndex) -> bool {
+        let is_original = |voter: &&MemberStatus| voter.evidence().copied_at == LogIndex(0);
+
+        own.digests.range(index..).any(|(index, digest)| {
+            let originals = self.statuses.iter().copied().filter(is_original);
+            self.majority_at(*index, originals).is_some_and(|majority| majority.digest == *digest)
+        })
+    }
+
     fn witnesses_for(&self, subject: &MemberStatus) -> impl Iterator<Item = &MemberStatus> {
         let others = self.statuses.iter().copied().filter(|voter| voter.id() != subject.id());
         others.filter(|voter| subject.evidence().accepts_as_witness(&voter.provenance))
@@ -143,6 +154,14 @@ impl Evidence {
             }
         }
         false
+    }
+
+    /// Ends the disputes that the `voters` settle in favor of `own`, with members that are not
+    /// among the responding `peers`. An outvoted member may stop before this one has seen why.
+    pub fn review_absent(&mut self, own: &MemberStatus, peers: &[&MemberStatus], voters: &Voters) {
+        self.disputed.retain(|id, dispute| {
+            peers.iter().any(|peer| peer.id() == *id) || !voters.uphold(own, dispute.index)
+        });
     }
 
     fn record_agreement(&mut self, peer: &MemberStatus, index: LogIndex) {
@@ -268,6 +287,25 @@ mod tests {
 
         third.provenance.record_copy(&source.provenance, LogIndex(80));
         assert!(!is_confirmed(&third));
+    }
+
+    #[test]
+    fn dispute_with_a_stopped_member_ends_once_an_independent_quorum_agrees() {
+        let mut own = member(1, &[(7, 1), (8, 2)]);
+        own.provenance.evidence.dispute(&member(3, &[]).provenance, LogIndex(8));
+        let stays = |peer: &MemberStatus| {
+            let mut evidence = own.evidence().clone();
+            evidence.review_absent(&own, &[peer], &Voters { statuses: vec![&own, peer], count: 3 });
+            !evidence.disputed.is_empty()
+        };
+
+        let mut witness = member(2, &[(8, 2)]);
+        assert!(!stays(&witness));
+        assert!(stays(&member(2, &[(7, 1)])), "the difference came later");
+        assert!(stays(&member(2, &[(8, 3)])));
+
+        witness.provenance.record_copy(&own.provenance, LogIndex(8));
+        assert!(stays(&witness));
     }
 
     #[test]
