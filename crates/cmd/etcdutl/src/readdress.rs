@@ -33,8 +33,8 @@ pub const COMMAND: Command = Command {
     ..Command::EMPTY
 };
 
-const DAMAGE_HINT: &str = "If this member's files are damaged, move the other members first, and then \
-                           run: etcdctl member replace NAME --peer-urls=URL";
+const DAMAGE_HINT: &str = "If this member is stopped and its files are damaged, move the other members \
+                           first, and then run: etcdctl member replace NAME --peer-urls=URL";
 
 fn run(call: &mut Call) -> Result<(), Exit> {
     let data_dir = Path::new(call.parsed.text("data-dir"));
@@ -45,13 +45,16 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let wanted = parse_list(&lists.join(",")).map_err(Exit::arguments)?;
 
     let wal_dir = Some(call.parsed.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
+    let layout = Layout::new(data_dir, wal_dir);
     let state = MemberState::load(data_dir, wal_dir, file::lock_timeout(call)).map_err(|exit| {
+        if !layout.db.exists() {
+            return exit;
+        }
         let error = exit.error.map(|error| format!("{error}\n{DAMAGE_HINT}"));
         Exit { error, ..exit }
     })?;
     let moves = plan(&state.members, &state.provenance.members, &wanted).map_err(Exit::error)?;
 
-    let layout = Layout::new(data_dir, wal_dir);
     moves.save(&RealDisk::shared(), &layout).map_err(Exit::error)?;
     file::restore_owner(&layout)?;
 

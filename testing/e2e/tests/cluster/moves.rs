@@ -93,6 +93,27 @@ async fn all_members_move_at_once_as_the_doctor_says_and_go_opens_the_result() {
 }
 
 #[tokio::test]
+async fn doctor_completes_a_move_in_which_each_member_was_given_only_its_own_address() {
+    let dir = TempDir::for_cluster("move-own");
+    let mut cluster = start(&dir, &[]).await;
+    let (ports, list) = new_ports();
+
+    (0..3).for_each(|n| cluster.kill(n));
+    for (n, own) in list.split(',').enumerate() {
+        stdout_of(&mut readdress(&mut cluster, n, own));
+        cluster.launch(n).peer_port = ports[n];
+        cluster.spawn(n);
+    }
+
+    let names_all = async || {
+        let report = etcdctl(&cluster, &["check", "doctor"]);
+        let command = report.split_once("etcdutl readdress ").map_or("", |(_, command)| command);
+        ports.iter().all(|port| command.contains(&format!(":{port}")))
+    };
+    cluster.wait_until("the doctor names all addresses", names_all).await;
+}
+
+#[tokio::test]
 async fn members_move_one_after_another_while_the_cluster_serves() {
     let dir = TempDir::for_cluster("move-each");
     let mut cluster = start(&dir, &["--autopilot"]).await;

@@ -27,15 +27,25 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) -> b
     }
 
     let moved = || relocations(diagnostics).map(|(member, _)| member);
-    if relocations(diagnostics).all(|(_, relocation)| relocation.is_readdressed) {
+    if moved().next().is_none() {
         return false;
     }
 
-    let problem = format!(
-        "the cluster has no leader, and the member list has other peer URLs for {} than those that \
-         they now advertise, so their peers dial the old ones",
-        names(moved())
-    );
+    // Readdressed members have no leader if they were not told of each other, or too few run.
+    let is_readdressed = relocations(diagnostics).all(|(_, relocation)| relocation.is_readdressed);
+    let problem = if is_readdressed {
+        format!(
+            "the cluster has no leader, and the move of {} is pending. If a quorum is running, \
+             some member lacks the new peer URL of another",
+            names(moved())
+        )
+    } else {
+        format!(
+            "the cluster has no leader, and the member list has other peer URLs for {} than those \
+             that they now advertise, so their peers dial the old ones",
+            names(moved())
+        )
+    };
     let new_urls = relocations(diagnostics).map(|(member, r)| (member.id, &r.peer_urls[..]));
     let remedy = format!(
         "stop each member, run this with its data directory, and start it again: {}. Add \
@@ -43,7 +53,7 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) -> b
         readdress_command(new_urls)
     );
     findings.push(cluster_finding(Critical, "address", problem, remedy));
-    true
+    !is_readdressed || moved().count() > diagnostics.members.len() / 2
 }
 
 fn update_needed((member, relocation): (&Member, &Relocation)) -> Finding {

@@ -260,6 +260,14 @@ fn check_actions(member: &Member, findings: &mut Vec<Finding>) {
     let taken: Vec<String> =
         counts.filter(|(_, n)| *n > 0.0).map(|(action, n)| format!("{action}={n}")).collect();
 
+    if taken.iter().any(|action| action.starts_with("accept_loss=")) {
+        let problem = "it has stopped waiting for entries that no member has, so acknowledged writes \
+                       may be lost";
+        let remedy = "its log names the last entry that was kept; check the latest writes of your \
+                      applications. This finding ends when the member restarts";
+        findings.push(member.finding(Warning, "loss", problem.to_owned(), remedy));
+    }
+
     if !taken.is_empty() {
         let problem = format!("automatic actions since the member started: {}", taken.join(", "));
         let remedy = "reclaims and promotions are routine; the member's log shows why it acted. To \
@@ -1213,6 +1221,16 @@ mod tests {
 
         diagnostics.members[2].state.as_mut().unwrap().storage_version = "3.6.0".into();
         assert_eq!(finding_keys(&diagnostics), one(Note, "storage-version", ""));
+    }
+
+    #[test]
+    fn accepted_loss_is_a_warning() {
+        let mut diagnostics = cluster(3);
+        let page = "oxetcd_automatic_actions_total{action=\"accept_loss\"} 1\n";
+        diagnostics.members[0].scrape.as_mut().unwrap().metrics =
+            crate::metrics::Metrics::parse(page);
+
+        assert_eq!(finding_keys(&diagnostics)[..1], one(Warning, "loss", "m1"));
     }
 
     #[test]

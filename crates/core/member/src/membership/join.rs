@@ -208,8 +208,8 @@ impl std::fmt::Display for Obstacle {
                 write!(f, "member {name} is restoring the backup; see its log for progress")
             }
             Obstacle::NoQuorum => f.write_str(
-                "the cluster has no quorum; start its members, or run etcdctl cluster recover if \
-                 they are permanently lost",
+                "the cluster has no quorum; start its members. If they are running or permanently \
+                 lost, run etcdctl check doctor",
             ),
             Obstacle::SeveralClusters => f.write_str(
                 "the peers belong to different clusters, or have different histories; list or run \
