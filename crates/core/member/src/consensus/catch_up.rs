@@ -137,6 +137,8 @@ impl<T> Member<T> {
                 self.catch_up.bookmarks.insert(state.next, end);
                 self.raft.send_evicted(follower, entries);
             }
+            // `--max-wals` or a lack of disk space has had the segment deleted.
+            Err(WalError::NotFound { .. }) => self.raft.storage_mut().compact(first_index),
             Err(_) if failures + 1 < FAILURES_MAX => {
                 state.failures = failures + 1;
                 state.retry_at_ms = self.now_ms + self.config.tick_ms;

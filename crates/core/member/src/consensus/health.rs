@@ -225,6 +225,11 @@ impl Health {
         self.announced_term == cx.raft.basic_status().hard_state.term
     }
 
+    /// Returns whether `follower` of this leader answers heartbeats as Go etcd does.
+    pub fn runs_go_etcd(&self, follower: MemberId) -> bool {
+        self.followers.get(&follower).is_some_and(|follower| follower.working_ticks == 0)
+    }
+
     /// Returns whether this member has stepped down in the last `window_ms`.
     pub fn has_stepped_down(&self, now_ms: u64, window_ms: u64) -> bool {
         self.step_down.is_some_and(|(at_ms, _)| now_ms < at_ms + window_ms)

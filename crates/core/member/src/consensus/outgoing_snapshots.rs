@@ -144,6 +144,7 @@ impl<T> Member<T> {
         let retain_until_ms = now_ms + self.config.release_delay_ms;
         let last = self.raft.last_index();
         let first_resident = self.raft.storage().first_resident_index();
+        let mut needs_entry = false;
 
         // Only the leader knows the followers' progress.
         if self.leader_term.is_some() {
@@ -161,6 +162,7 @@ impl<T> Member<T> {
                     && progress.match_index.saturating_add(self.config.catchup_entries) >= last;
                 if is_caught_up {
                     sent.until_ms = Some(now_ms);
+                    needs_entry |= sent.index == last && self.health.runs_go_etcd(peer);
                 } else if progress.recent_active && sent.until_ms.is_some() {
                     sent.until_ms = Some(retain_until_ms);
                 }
@@ -170,5 +172,11 @@ impl<T> Member<T> {
         self.outgoing_snapshots
             .sent
             .retain(|_, sent| sent.until_ms.is_none_or(|until_ms| until_ms > now_ms));
+
+        // Go etcd counts the installed entries as unapplied until it applies one more. Meanwhile it
+        // rejects all proposals, including the one without which it serves no client.
+        if needs_entry {
+            self.publish_attributes();
+        }
     }
 }

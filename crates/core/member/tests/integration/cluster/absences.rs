@@ -134,6 +134,25 @@ fn explicit_number_of_entries_is_honored() {
 }
 
 #[test]
+fn go_follower_gets_an_entry_after_a_snapshot_in_an_idle_cluster() {
+    let mut cluster = start(LogRetention::Entries);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 4 * CATCHUP_ENTRIES);
+    cluster.advance(1000);
+    let last = cluster.node(1).member.raft().last_index();
+
+    cluster.filter = Box::new(|message| {
+        if message.kind == api::raft::MessageType::MsgHeartbeatResp && message.from.0 == 3 {
+            message.index = api::LogIndex(0);
+        }
+        true
+    });
+
+    assert_eq!(catch_up(&mut cluster), 1);
+    assert_eq!(cluster.node(3).member.applied().index(), last + 1);
+}
+
+#[test]
 fn explicit_number_of_segments_is_honored() {
     let mut cluster = start(LogRetention::ExistingSegments);
     cluster.isolated.insert(3);
