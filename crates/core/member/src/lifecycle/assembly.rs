@@ -18,7 +18,7 @@ use crate::storage::raft_snapshots::RaftSnapshots;
 use crate::storage::revision_ages::RevisionAges;
 use crate::telemetry::events::{self, BackendSize};
 use crate::text::{hex, size_text};
-use crate::{Fatal, IdGenerator, Layout, Member, Output, WalTask, WalWriter};
+use crate::{Config, Fatal, IdGenerator, Layout, Member, Output, WalTask, WalWriter};
 use api::raft::{EntryKind, Snapshot, SnapshotMetadata};
 use api::version::Version;
 use api::{Identity, Lineage, LogIndex, MemberId};
@@ -31,6 +31,19 @@ use wal::Replay;
 /// Bytes of the raft log's memory limit that allow one more unacknowledged append to a follower.
 /// It is several times what the follower needs to queue an append, apart from its entries.
 const INFLIGHT_MESSAGE_BYTES: usize = 8 << 10;
+/// Number of unacknowledged appends to a follower that Go etcd allows.
+const INFLIGHT_MESSAGES_MIN: usize = 512;
+
+/// Returns how many appends to a follower may be unacknowledged. One with a slow disk applies those
+/// that it cannot acknowledge yet.
+fn max_inflight_messages(config: &Config) -> usize {
+    // etcd's suites make a follower fall behind by dropping its acknowledgments.
+    if failpoint::is_armed("raftDropPipelinedAppResp") {
+        return INFLIGHT_MESSAGES_MIN;
+    }
+
+    (config.tuning.max_log_bytes / INFLIGHT_MESSAGE_BYTES).max(INFLIGHT_MESSAGES_MIN)
+}
 
 /// Defragments the backend at startup if that frees at least `threshold` bytes (etcd
 /// `maybeDefragBackend`). Logs a warning and continues if the disk is too full.
@@ -132,8 +145,7 @@ pub(super) fn assemble<T>(
         max_size_per_msg: 1 << 20,
         // Entries stay in memory while they are in flight, even if the log has evicted them.
         max_inflight_bytes: (config.tuning.max_log_bytes as u64 / 2).max(1 << 20),
-        // A follower with a slow disk applies the entries that it cannot acknowledge yet.
-        max_inflight_msgs: (config.tuning.max_log_bytes / INFLIGHT_MESSAGE_BYTES).max(512),
+        max_inflight_msgs: max_inflight_messages(&config),
         seed: config.seed,
         pre_vote: config.pre_vote,
         fence_proposals: !failpoint::mutant!("proposalNotFenced"),
