@@ -138,7 +138,14 @@ impl<T> Member<T> {
                 self.raft.send_evicted(follower, entries);
             }
             // `--max-wals` or a lack of disk space has had the segment deleted.
-            Err(WalError::NotFound { .. }) => self.raft.storage_mut().compact(first_index),
+            Err(WalError::NotFound { .. }) => {
+                tracing::info!(
+                    remote_peer_id = format!("{follower:x}"),
+                    index = first_index.0,
+                    "the WAL no longer has the entries for a follower; it needs a database snapshot"
+                );
+                self.raft.storage_mut().compact(first_index);
+            }
             Err(_) if failures + 1 < FAILURES_MAX => {
                 state.failures = failures + 1;
                 state.retry_at_ms = self.now_ms + self.config.tick_ms;

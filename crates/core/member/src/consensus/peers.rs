@@ -92,7 +92,14 @@ impl<T> Member<T> {
 
         let mut messages = std::mem::take(&mut self.out.messages);
         messages.retain_mut(|message| self.health.stamp(context!(self), message));
+
+        // A report of unsynced entries invites more, which the leader would send again and again if
+        // this member dropped them.
+        let wants_entries = self.may_apply_ahead() && !self.backpressure.drops_appends();
         for message in &mut messages {
+            if message.kind == MessageType::MsgHeartbeatResp && !wants_entries {
+                message.reject_hint = api::LogIndex(0);
+            }
             self.provenance_state.stamp(message);
             self.mark_automatic_transfer(message);
             if let Some(replica) = &self.replica {

@@ -176,7 +176,7 @@ impl<T> Member<T> {
     }
 
     /// Returns whether entries may be applied before the local WAL has synced them.
-    fn may_apply_ahead(&self) -> bool {
+    pub(crate) fn may_apply_ahead(&self) -> bool {
         // These members serve their own data after a crash, so they must not have shown more.
         let mut is_replica = self.is_replica();
         if failpoint::mutant!("replicaAppliesAhead") {

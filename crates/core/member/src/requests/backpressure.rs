@@ -172,6 +172,11 @@ impl<C> Backpressure<C> {
         };
     }
 
+    /// Returns whether the leader's entries are dropped for lack of memory.
+    pub fn drops_appends(&self) -> bool {
+        self.is_over_memory_limit
+    }
+
     /// Returns whether to accept a peer's message. A `MsgApp` with entries is dropped while
     /// unflushed changes exceed the memory limit; the leader resends them.
     pub fn accepts(&self, message: &Message) -> bool {

@@ -185,6 +185,24 @@ fn memory_bounds_the_distance_from_the_wal() {
 }
 
 #[test]
+fn hung_follower_at_its_memory_limit_invites_no_more_entries() {
+    let mut cluster = start(1 << 20);
+    cluster.stalled.insert(2);
+    for _ in 0..40 {
+        let value = vec![7; 10_000].into();
+        let put = pb::PutRequest { key: "large".into(), value, ..Default::default() };
+        cluster.call(1, Request::Put(put)).unwrap();
+    }
+
+    cluster.handle(1, Input::Unreachable(MemberId(2)));
+    cluster.advance(5 * TICK_MS);
+
+    let mut followers = cluster.node(1).member.raft().progress();
+    let (_, progress) = followers.find(|(id, _)| *id == MemberId(2)).unwrap();
+    assert_eq!(progress.state, raft::progress::ProgressState::Probe);
+}
+
+#[test]
 fn log_keeps_the_entries_that_are_not_durable() {
     let mut cluster = start(usize::MAX);
     cluster.put(1, "durable");
