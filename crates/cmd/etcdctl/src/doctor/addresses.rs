@@ -1,7 +1,7 @@
 //! Recognizes members that run at other peer URLs than the member list has for them.
 
 use super::Severity::{Critical, Warning};
-use super::diagnose::{cluster_finding, names};
+use super::diagnose::{cluster_finding, names, voters};
 use super::{Diagnostics, Finding, Member};
 use crate::text::{readdress_command, shell_quoted};
 use api::pb::oxetcdpb::Relocation;
@@ -36,7 +36,7 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) -> b
     let problem = if is_readdressed {
         format!(
             "the cluster has no leader, and the move of {} is pending. If a quorum is running, \
-             some member lacks the new peer URL of another",
+             some member lacks the new peer URL of another, or cannot reach it",
             names(moved())
         )
     } else {
@@ -53,7 +53,9 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) -> b
         readdress_command(new_urls)
     );
     findings.push(cluster_finding(Critical, "address", problem, remedy));
-    !is_readdressed || moved().count() > diagnostics.members.len() / 2
+
+    let moved_voters = moved().filter(|member| !member.is_learner).count();
+    !is_readdressed || moved_voters > voters(diagnostics).count() / 2
 }
 
 fn update_needed((member, relocation): (&Member, &Relocation)) -> Finding {

@@ -94,11 +94,14 @@ impl Voters<'_> {
     /// Returns whether a quorum of voters, none of them a copy, has a state that `own` had at
     /// `index` or later.
     fn uphold(&self, own: &MemberStatus, index: LogIndex) -> bool {
-        let is_original = |voter: &&MemberStatus| voter.evidence().copied_at == LogIndex(0);
+        let is_witness = |voter: &&MemberStatus| {
+            let still_agrees = compare_digests(own, voter).is_some_and(|(_, is_equal)| is_equal);
+            still_agrees && voter.evidence().copied_at == LogIndex(0)
+        };
 
         own.digests.range(index..).any(|(index, digest)| {
-            let originals = self.statuses.iter().copied().filter(is_original);
-            self.majority_at(*index, originals).is_some_and(|majority| majority.digest == *digest)
+            let witnesses = self.statuses.iter().copied().filter(is_witness);
+            self.majority_at(*index, witnesses).is_some_and(|majority| majority.digest == *digest)
         })
     }
 
