@@ -1,6 +1,8 @@
 //! String quoting and formatting, compatible with Go's `strconv`, `encoding/json` and
 //! `encoding/csv`.
 
+use icu_properties::CodePointMapData;
+use icu_properties::props::{GeneralCategory, GeneralCategoryGroup};
 use std::fmt::Write as _;
 
 /// Quotes a string like Go's `strconv.Quote`. The input need not be valid UTF-8.
@@ -47,13 +49,15 @@ pub fn is_printable_text(text: &[u8]) -> bool {
 }
 
 /// Returns whether `c` is printable, like Go's `strconv.IsPrint`. Control, format, private-use,
-/// separator and unassigned characters are not. Rust's `escape_debug` applies the same rule after a
-/// string's first character, but with a newer Unicode version (see docs/COMPAT.md).
+/// separator and unassigned characters are not. The Unicode version may be newer than Go's (see
+/// docs/COMPAT.md).
 fn is_printable(c: char) -> bool {
     if c.is_ascii() {
         return !c.is_ascii_control();
     }
-    String::from_iter([' ', c]).escape_debug().nth(1) == Some(c)
+
+    let category = CodePointMapData::<GeneralCategory>::new().get(c);
+    !GeneralCategoryGroup::Other.union(GeneralCategoryGroup::Separator).contains(category)
 }
 
 /// Unquotes a double-quoted or backquoted string like Go's `strconv.Unquote`. Returns `None` for
