@@ -43,11 +43,15 @@ impl Fixture {
                 is_reported.then_some(())
             });
 
+            // The other cluster can be at the same revision, so only the value tells them apart.
             let revision = self.revision(server);
-            wait_until("the upload", || {
-                let mut windows = self.timelines().into_iter().map(|t| t["restorable"].clone());
-                windows.find(|windows| windows[0]["to"]["revision"] == revision)
-            });
+            let value = self.on(server, "get k --print-value-only");
+            let is_uploaded = |timeline: &serde_json::Value| {
+                let flag = format!("--timeline {}", timeline["timeline"].as_str().unwrap());
+                timeline["restorable"][0]["to"]["revision"] == revision
+                    && self.restored_value(&flag) == value.trim()
+            };
+            wait_until("the upload", || self.timelines().into_iter().find(is_uploaded));
         }
 
         assert_eq!(self.roles(), ["rival", "rival"]);
