@@ -1,12 +1,14 @@
 //! Applies committed raft entries to the store, with the semantics of Go etcd's
 //! `server/etcdserver/apply` package.
 
-use crate::applied::{Lease, check_txn_range, compare_all, load_at, range};
+use crate::applied::{Lease, load_at};
 use crate::auth::{AccessType, AuthInfo};
 use crate::backend::Record;
+use crate::compare::compare_all;
 use crate::counts::Kind;
 use crate::index::{Replaced, Rev, Span};
 use crate::members::{ChangeContext, Downgrade, Member};
+use crate::range::{check_txn_range, range};
 use crate::response_limit::{self, ResponseSize};
 use crate::spans::{End, Spans};
 use crate::store::Store;

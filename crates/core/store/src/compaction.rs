@@ -14,10 +14,10 @@
 //! `finishedCompactRev` commits with the last sweep. After a crash the compaction restarts, as in
 //! Go etcd.
 
-use crate::applied::{KvHash, KvHasher};
 use crate::backend::Backend;
 use crate::checkpoint::Changes;
 use crate::digest::SetHash;
+use crate::hash::{KvHash, KvHasher};
 use crate::index::{Rev, RevSet};
 use crate::records::{RecordInfo, RecordTable};
 use crate::{Error, Store, schema};

@@ -5,9 +5,10 @@
 //! order is then produced one *window* at a time, as the client reads it. Within a window, records
 //! are read in revision order, which is their order on disk.
 
-use crate::applied::{decode_kv, limit, metadata, missing_revision, passes_filters};
+use crate::applied::{decode_kv, missing_revision};
 use crate::backend::RecordReader as _;
 use crate::index::{Item, Rev, Span};
+use crate::range::{limit, metadata, passes_filters};
 use crate::{Applied, CancelCheck, Error, StatePin, YieldHook};
 use api::Revision;
 use api::pb::etcdserverpb as pb;

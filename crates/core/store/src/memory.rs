@@ -3,10 +3,8 @@
 //! The estimates derive from counts and not from the allocator, so they are the same in every run,
 //! and do not depend on what clients are doing at the time.
 
-use crate::applied::{
-    has_revision_filters, is_default_order, limit, passes_filters, sorts_by_value,
-};
 use crate::index::{Item, Span};
+use crate::range::{has_revision_filters, is_default_order, limit, passes_filters, sorts_by_value};
 use crate::response_limit::{RESPONSE_BYTES_MAX, TOO_LARGE};
 use crate::{Applied, CancelCheck};
 use api::pb::etcdserverpb as pb;

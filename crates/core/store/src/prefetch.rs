@@ -7,10 +7,11 @@
 //! A prefetch only warms the caches, so it cannot change a result. If a key changes between the
 //! prefetch and apply, its new record has just been written and is in memory too.
 
-use crate::applied::{compare_all, limit, needs_record};
 use crate::auth::AuthInfo;
 use crate::backend::{InlineError, InlineReader, RecordReader};
+use crate::compare::{compare_all, needs_record};
 use crate::index::{Item, Span};
+use crate::range::limit;
 use crate::{Applied, YieldHook};
 use api::Revision;
 use api::pb::etcdserverpb as pb;

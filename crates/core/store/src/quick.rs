@@ -1,6 +1,6 @@
 //! Recognizes the entries that take microseconds to apply, because they need only the key index.
 
-use crate::applied::{compare_all, needs_record};
+use crate::compare::{compare_all, needs_record};
 use crate::entry;
 use crate::store::Store;
 use api::pb::etcdserverpb as pb;

@@ -5,8 +5,11 @@ use crate::index::Rev;
 use crate::tree::floor_steps;
 use crate::{Options, Store};
 use api::Revision;
+use api::pb::mvccpb::KeyValue;
+use bytes::Bytes;
 use disk::{SimDisk, SimOptions};
 use std::path::Path;
+use std::sync::Arc;
 
 const KEYS: i64 = 300;
 const ROUNDS: i64 = 100;
