@@ -26,9 +26,9 @@ pub fn programs_dir() -> PathBuf {
 /// directory.
 fn build() -> PathBuf {
     let test = std::env::current_exe().expect("failed to get the path of the test binary");
-    // The test binary is at `target/<profile>/deps/<test>`.
-    let profile =
-        test.ancestors().nth(2).expect("test binary should be under the target directory");
+    // Cargo locks the profile's directory. How deep the test binary is below it varies.
+    let profile = test.ancestors().find(|dir| dir.join(".cargo-lock").exists());
+    let profile = profile.expect("test binary should be under the target directory");
     let target = profile.parent().expect("test binary should be under the target directory");
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(source("")).args(["build", "--quiet", "--locked"]);
