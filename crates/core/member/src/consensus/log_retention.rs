@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A follower that needs a discarded entry gets a database snapshot. Evicted entries are therefore
-//! kept for as long as they are the smaller transfer. Every member keeps them, because the leader
-//! changes during a rolling restart. [`super::catch_up`] sends them.
+//! kept for as long as they are the smaller transfer. Followers keep those within `--max-wals` too,
+//! because the leader changes during a rolling restart. [`super::catch_up`] sends them.
 
 use crate::Member;
 use api::LogIndex;
@@ -18,8 +18,6 @@ use raft::progress::{Progress, ProgressState};
 /// Number of applied entries between compactions of the in-memory raft log (etcd
 /// `memorySnapshotCount`).
 pub const RELEASE_ENTRIES: u64 = 100;
-/// Bytes of the WAL that the default `--max-wals` keeps at least.
-const WAL_BYTES_KEPT: u64 = 256_000_000;
 /// Bytes that an entry takes in the WAL beyond its encoding, at most.
 const WAL_OVERHEAD: u64 = wal::RECORD_OVERHEAD_BYTES as u64;
 /// Minimum number of bytes of the WAL that are retained for a follower with a database snapshot.
@@ -79,20 +77,31 @@ impl<T> Member<T> {
     }
 
     /// Returns whether this leader keeps extra segments for a follower that needs evicted entries.
+    /// They must leave space for the copy that a defragmentation writes.
     fn retains_for_absent_follower(&self) -> bool {
         let storage = self.raft.storage();
         let evicted = storage.first_index()..storage.first_resident_index();
-        let needs_evicted = |progress: &Progress| match progress.state {
-            ProgressState::Probe => evicted.contains(&progress.next),
-            ProgressState::Replicate => evicted.contains(&(progress.match_index + 1)),
-            ProgressState::Snapshot => false,
+
+        // After an election, a follower that is absent or cannot sync has no match index.
+        let needs_evicted = |progress: &Progress| {
+            progress.state != ProgressState::Snapshot
+                && (evicted.contains(&progress.next)
+                    || evicted.contains(&(progress.match_index + 1)))
         };
 
         self.config.tuning.log_retention == LogRetention::ExtraSegments
             && self.leader_term.is_some()
-            && !self.space.is_low()
+            && self.space.has_spare_bytes(self.apply.status().size_in_use.unsigned_abs())
             && storage.evicted_bytes_after(LogIndex(0), WAL_OVERHEAD) <= self.space.wal_free_bytes()
             && self.raft.progress().any(|(_, progress)| needs_evicted(progress))
+    }
+
+    /// Returns the bytes of the WAL that `--max-wals` keeps at least. One segment may be empty.
+    fn wal_bytes_kept(&self) -> u64 {
+        match self.config.max_wals as u64 {
+            0 => u64::MAX,
+            segments => (segments - 1).saturating_mul(self.space.segment_bytes),
+        }
     }
 
     /// Returns the size that a database snapshot would have, in bytes.
@@ -174,7 +183,7 @@ impl<T> Member<T> {
         // These entries cannot be read from the WAL.
         let mut unreadable = self.catch_up.last_ambiguous.min(storage.first_resident_index() - 1);
         if self.first_retained_index().is_none() {
-            let max_bytes = WAL_BYTES_KEPT.saturating_sub(storage.bytes() as u64);
+            let max_bytes = self.wal_bytes_kept().saturating_sub(storage.bytes() as u64);
             unreadable = unreadable.max(oldest_excess(storage, max_bytes, WAL_OVERHEAD));
         }
 

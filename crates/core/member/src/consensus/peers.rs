@@ -95,7 +95,8 @@ impl<T> Member<T> {
 
         // A report of unsynced entries invites more, which the leader would send again and again if
         // this member dropped them.
-        let wants_entries = self.may_apply_ahead() && !self.backpressure.drops_appends();
+        let may_drop_entries = self.space.is_low() || self.backpressure.drops_appends();
+        let wants_entries = self.may_apply_ahead() && !may_drop_entries;
         for message in &mut messages {
             if message.kind == MessageType::MsgHeartbeatResp && !wants_entries {
                 message.reject_hint = api::LogIndex(0);

@@ -177,12 +177,12 @@ impl<T> Member<T> {
 
     /// Returns whether entries may be applied before the local WAL has synced them.
     pub(crate) fn may_apply_ahead(&self) -> bool {
-        // These members serve their own data after a crash, so they must not have shown more.
+        // A replica serves its own data after a crash, so it must not have shown more.
         let mut is_replica = self.is_replica();
         if failpoint::mutant!("replicaAppliesAhead") {
             is_replica = false;
         }
-        if is_replica || self.space.is_low() {
+        if is_replica {
             return false;
         }
 

@@ -82,9 +82,13 @@ impl DiskSpace {
 
     /// Returns whether the disk of the WAL or of the backend is full or nearly full.
     pub fn is_low(&self) -> bool {
-        !self.has_space()
-            || !self.wal_can_preallocate
-            || self.available < LOW_SPACE_SEGMENTS * self.segment_bytes
+        !self.has_spare_bytes(0)
+    }
+
+    /// Returns whether neither disk would be nearly full with `bytes` more beside the backend.
+    pub fn has_spare_bytes(&self, bytes: u64) -> bool {
+        let needed = bytes.saturating_add(LOW_SPACE_SEGMENTS * self.segment_bytes);
+        self.has_space() && self.wal_can_preallocate && self.available >= needed
     }
 
     /// Returns whether the leader's latest entries were dropped because the WAL is full.

@@ -922,7 +922,8 @@ fn tuning(config: &Config) -> Tuning {
 fn log_retention(config: &Config) -> LogRetention {
     let defaults = Config::default();
 
-    if ![0, defaults.snapshot_catchup_entries].contains(&config.snapshot_catchup_entries) {
+    // A higher number of entries asks for fewer snapshots, so it only raises the minimum.
+    if (1..defaults.snapshot_catchup_entries).contains(&config.snapshot_catchup_entries) {
         LogRetention::Entries
     } else if ![0, defaults.max_wals].contains(&config.max_wals) {
         LogRetention::ExistingSegments
@@ -981,6 +982,7 @@ mod tests {
     fn changed_limits_restrict_the_log_that_is_kept_for_followers() {
         for (text, expected) in [
             ("max-wals: 0\nsnapshot-catchup-entries: 0\n", LogRetention::ExtraSegments),
+            ("snapshot-catchup-entries: 1000000\n", LogRetention::ExtraSegments),
             ("max-wals: 8\n", LogRetention::ExistingSegments),
             ("snapshot-catchup-entries: 100\n", LogRetention::Entries),
         ] {

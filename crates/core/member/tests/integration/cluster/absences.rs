@@ -6,13 +6,20 @@ use api::pb::etcdserverpb as pb;
 use member::{Input, LogRetention, PURGE_INTERVAL_MS, Request, Response, Tuning};
 
 const CATCHUP_ENTRIES: u64 = 100;
-/// The harness's `--max-wals`.
 const MAX_WALS: usize = 2;
 
 /// Returns a cluster that member 1 leads.
 fn start(log_retention: LogRetention) -> Cluster {
+    start_with_max_wals(log_retention, MAX_WALS)
+}
+
+fn start_with_max_wals(log_retention: LogRetention, max_wals: usize) -> Cluster {
     let tuning = Tuning { log_retention, ..Tuning::default() };
-    let mut cluster = Cluster::with_tuning(tuning, CATCHUP_ENTRIES, &[1, 2, 3]);
+    let mut cluster = Cluster::with_tuning(tuning, CATCHUP_ENTRIES, &[]);
+    cluster.max_wals = max_wals;
+    for id in 1..=3 {
+        cluster.add(id, &[1, 2, 3]);
+    }
 
     let leader = cluster.leader();
     move_leader(&mut cluster, leader, 1);
@@ -81,7 +88,7 @@ fn leader_keeps_segments_until_the_absent_member_has_caught_up() {
 
 #[test]
 fn entries_of_several_terms_are_sent() {
-    let mut cluster = start(LogRetention::ExtraSegments);
+    let mut cluster = start_with_max_wals(LogRetention::ExtraSegments, 8);
     cluster.isolated.insert(3);
 
     write(&mut cluster, 1, 300);
@@ -105,6 +112,56 @@ fn leader_that_has_handed_over_and_left_gets_entries() {
     purge(&mut cluster);
 
     assert_eq!(catch_up(&mut cluster), 0);
+}
+
+#[test]
+fn leader_that_has_handed_over_with_a_hung_disk_gets_entries() {
+    let mut cluster = start(LogRetention::ExtraSegments);
+    write(&mut cluster, 1, 600);
+    purge(&mut cluster);
+    cluster.connect_all();
+    cluster.stalled.insert(1);
+    cluster.put(1, "key");
+    cluster.advance(3000);
+    let leader = cluster.node(2).member.leader().0;
+    assert_ne!(leader, 1);
+
+    // It applies these without acknowledging any, and then stops responding.
+    write(&mut cluster, leader, 10);
+    cluster.isolated.insert(1);
+    cluster.handle(leader, Input::Unreachable(MemberId(1)));
+    write(&mut cluster, leader, 3000);
+    purge(&mut cluster);
+
+    cluster.stalled.clear();
+    assert_eq!(catch_up(&mut cluster), 0);
+}
+
+#[test]
+fn raised_number_of_segments_serves_a_longer_absence() {
+    let mut cluster = start_with_max_wals(LogRetention::ExistingSegments, 50);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 3050);
+    purge(&mut cluster);
+
+    assert_eq!(catch_up(&mut cluster), 0);
+}
+
+#[test]
+fn segments_are_not_kept_in_the_space_that_a_defragmentation_needs() {
+    let mut cluster = start(LogRetention::ExtraSegments);
+    write(&mut cluster, 1, 9000);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 2000);
+    purge(&mut cluster);
+    let retained = cluster.wal_segments(1).len();
+
+    // The database takes 3.7 MB, and the retained segments 0.8 MB.
+    cluster.node(1).disk.inject(disk::Fault::Full(3_400_000));
+    write(&mut cluster, 1, 50);
+    purge(&mut cluster);
+
+    assert!(cluster.wal_segments(1).len() < retained / 2, "{retained}");
 }
 
 #[test]

@@ -111,6 +111,7 @@ pub struct Cluster {
     /// Tuning for members that are added from now on.
     pub tuning: Tuning,
     pub max_unwritten_bytes: usize,
+    pub max_wals: usize,
     pub quota_bytes: i64,
     /// Number of times a member requested its peers' versions.
     pub version_fetches: usize,
@@ -202,6 +203,7 @@ impl Cluster {
             snapshots: 0,
             tuning,
             max_unwritten_bytes: usize::MAX,
+            max_wals: driver::member_config().max_wals,
             quota_bytes: 0,
             version_fetches: 0,
             tokens_dropped: BTreeSet::new(),
@@ -218,6 +220,7 @@ impl Cluster {
         let config = config(id, self.catchup_entries, self.tuning.clone());
         let config = Config {
             max_unwritten_bytes: self.max_unwritten_bytes,
+            max_wals: self.max_wals,
             quota_bytes: self.quota_bytes,
             ..config
         };
