@@ -46,6 +46,8 @@ const FAULTS: &[(&str, Fault)] = &[
     ("the quorum is lost", Soak::lose_quorum),
     ("a new cluster is forced", Soak::force_new_cluster),
     ("the power fails", Soak::cut_power),
+    ("the power fails during a follower's stall", Soak::cut_power_in_follower_stall),
+    ("the power fails during a leader's stall", Soak::cut_power_in_leader_stall),
     ("the power fails during a defrag", Soak::cut_power_in_defrag),
     ("the power fails during a snapshot transfer", Soak::cut_power_in_transfer),
     ("the power fails during a repair", Soak::cut_power_in_repair),
@@ -552,6 +554,29 @@ impl Soak {
         }
 
         self.delay(30);
+        self.cut_power(order)
+    }
+
+    fn cut_power_in_follower_stall(&mut self, order: [usize; 3]) -> Result<(), String> {
+        self.make_leader(order[1]);
+        self.cut_power_in_stall(order)
+    }
+
+    fn cut_power_in_leader_stall(&mut self, order: [usize; 3]) -> Result<(), String> {
+        self.make_leader(order[0]);
+        self.cut_power_in_stall(order)
+    }
+
+    /// Cuts the power while the first member of `order` serves writes that its own disk lacks.
+    fn cut_power_in_stall(&mut self, order: [usize; 3]) -> Result<(), String> {
+        let stalled = order[0];
+        let hang = self.servers[stalled].as_ref().and_then(Injection::hung_syncs);
+        self.wait_for_writes(50);
+        self.delay(500);
+
+        if let Some((hang, server)) = hang.zip(self.servers[stalled].as_ref()) {
+            hang.kill_with(server);
+        }
         self.cut_power(order)
     }
 
