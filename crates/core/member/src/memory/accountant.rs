@@ -10,6 +10,7 @@
 //! There is one rule for fairness: the client that holds least goes first, and the one that holds
 //! most yields. Hosts are compared before connections, so more connections gain a host nothing.
 
+use super::queue::{Candidate, Front, Queue, Ticket, size_class};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
@@ -60,13 +61,6 @@ pub enum Purpose {
 pub struct Claim {
     pub purpose: Purpose,
     pub bytes: usize,
-}
-
-/// The position of a waiting request. Requests of about the same size keep their order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket {
-    size_class: u32,
-    number: u64,
 }
 
 /// What the caller must carry out. `W` identifies a waiting request.
@@ -138,15 +132,6 @@ struct Waiter<W> {
     reviews_at_front: u32,
 }
 
-/// The request whose turn it is. The order of the fields is the order of the queue.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Front {
-    rank: (u32, u32),
-    ticket: Ticket,
-    account_id: u32,
-    bytes: usize,
-}
-
 /// The claims and waiting requests of all connections of a process. All sizes are in bytes.
 #[derive(Debug)]
 pub struct Accountant<C, W> {
@@ -161,8 +146,8 @@ pub struct Accountant<C, W> {
     total: Balance,
     hosts: BTreeMap<u128, Balance>,
     accounts: BTreeMap<u32, Account<C, W>>,
-    /// The IDs of the accounts whose queue is not empty.
-    waiting: BTreeSet<u32>,
+    /// The first waiting request of each account.
+    waiting: Queue,
     /// The [`Balance::closable`] of the connections that must close.
     closing_bytes: usize,
     last_ticket: u64,
@@ -182,7 +167,7 @@ impl<C, W> Default for Accountant<C, W> {
             total: Balance::default(),
             hosts: BTreeMap::new(),
             accounts: BTreeMap::new(),
-            waiting: BTreeSet::new(),
+            waiting: Queue::default(),
             closing_bytes: 0,
             last_ticket: 0,
             stuck_reviews: 0,
@@ -267,8 +252,10 @@ impl<C: Connection, W> Accountant<C, W> {
 
     /// Claims `bytes` of [`Purpose::Work`] for a request, if it need not wait.
     pub fn try_start(&mut self, connection: &C, bytes: usize) -> Option<Claim> {
-        let is_first = self.front().is_none_or(|front| self.rank(connection, bytes) < front.rank);
-        let may_start = (is_first || bytes <= SMALL_BYTES) && self.fits(connection, bytes);
+        let is_first =
+            || self.front().is_none_or(|front| self.rank(connection, bytes) < front.rank);
+        let in_flight = self.balance_of(connection).in_flight();
+        let may_start = self.fits(in_flight, bytes) && (bytes <= SMALL_BYTES || is_first());
         may_start.then(|| self.start(connection, bytes))
     }
 
@@ -280,7 +267,7 @@ impl<C: Connection, W> Accountant<C, W> {
 
         let waiter = Waiter { request, bytes, reviews: 0, reviews_at_front: 0 };
         self.account(connection).queue.insert(ticket, waiter);
-        self.waiting.insert(connection.id());
+        self.requeue(connection);
 
         // Waiting cannot help if the request would not fit once all others have finished.
         if self.total.state + bytes > self.capacity {
@@ -320,18 +307,19 @@ impl<C: Connection, W> Accountant<C, W> {
         }
 
         // Free more than the next request needs, so that the rest need not run one by one.
-        let needed = self.front().map_or(0, |front| front.bytes);
+        let needed = self.front().map_or(0, |front| front.candidate.bytes);
         let limit = self.capacity.saturating_sub(needed) / 2;
         let (stalled, _) = self.largest_holders(limit, Account::is_stalled);
         self.close(stalled);
     }
 
     fn review_front(&mut self) {
-        let Some(front) = self.front() else { return };
+        let Some(Front { candidate: front, .. }) = self.front() else { return };
         let connection = self.accounts[&front.account_id].connection.clone();
         let Some(waiter) = self.account(&connection).queue.get_mut(&front.ticket) else { return };
         waiter.reviews_at_front += 1;
         let reviews = waiter.reviews_at_front;
+        self.requeue(&connection);
 
         if reviews >= DISPLACE_REVIEWS {
             self.displace(&connection, front.bytes, self.capacity);
@@ -346,7 +334,7 @@ impl<C: Connection, W> Accountant<C, W> {
         }
 
         // The waiting requests may themselves fill the memory, so refuse all that are as old.
-        for id in self.waiting.clone() {
+        for id in self.waiting.account_ids() {
             let queue = self.accounts[&id].queue.iter();
             let overdue = queue.filter(|(_, waiter)| waiter.reviews >= REFUSE_REVIEWS);
             for ticket in Vec::from_iter(overdue.map(|(ticket, _)| *ticket)) {
@@ -371,8 +359,8 @@ impl<C: Connection, W> Accountant<C, W> {
         self.idle_capacity / 32
     }
 
-    fn fits(&self, connection: &C, bytes: usize) -> bool {
-        let in_flight = self.balance_of(connection).in_flight();
+    /// Returns whether there is memory for `bytes` more, for a connection with `in_flight` bytes.
+    fn fits(&self, in_flight: usize, bytes: usize) -> bool {
         let used = self.used() + bytes;
 
         if in_flight + bytes <= SMALL_BYTES {
@@ -395,31 +383,29 @@ impl<C: Connection, W> Accountant<C, W> {
     }
 
     fn front(&self) -> Option<Front> {
-        let first_of = |&account_id: &u32| {
-            let Account { connection, balance, queue, .. } = &self.accounts[&account_id];
-            let (&ticket, &Waiter { bytes, reviews_at_front, .. }) = queue.first_key_value()?;
+        // A request that waits for its own connection's responses holds up no other.
+        self.waiting
+            .front(|next| next.in_flight <= next.bytes || self.fits(next.in_flight, next.bytes))
+    }
 
-            // A request that waits for its own connection's responses holds up no other.
-            if balance.in_flight() > bytes && !self.fits(connection, bytes) {
-                return None;
-            }
+    /// Updates the queue after a change to the requests or the claims of `connection`.
+    fn requeue(&mut self, connection: &C) {
+        let account = self.accounts.get(&connection.id());
+        let candidate = account.and_then(Account::candidate);
+        let host_in_flight = self.host_balance_of(connection).in_flight();
 
-            let (of_host, of_connection) = self.rank(connection, bytes);
-            let age = reviews_at_front.min(AGING_MAX);
-            let rank = (of_host.saturating_sub(age), of_connection.saturating_sub(age));
-            Some(Front { rank, ticket, account_id, bytes })
-        };
-        self.waiting.iter().filter_map(first_of).min()
+        self.waiting.update(connection.host(), host_in_flight, connection.id(), candidate);
     }
 
     fn start_waiters(&mut self) {
-        while let Some(Front { account_id, ticket, bytes, .. }) = self.front() {
-            let connection = self.accounts[&account_id].connection.clone();
-            if !self.fits(&connection, bytes) {
+        while let Some(Front { candidate, .. }) = self.front() {
+            let Candidate { account_id, ticket, bytes, in_flight, .. } = candidate;
+            if !self.fits(in_flight, bytes) {
                 return;
             }
 
             self.stuck_reviews = 0;
+            let connection = self.accounts[&account_id].connection.clone();
             let claim = self.start(&connection, bytes);
             let request = self.dequeue(account_id, ticket).expect("the front is queued");
             self.decisions.push(Decision::Start(request, connection, claim));
@@ -557,18 +543,21 @@ impl<C: Connection, W> Accountant<C, W> {
         }
 
         self.closing_bytes = self.closing_bytes - was_closing + now_closing;
+
+        if !self.waiting.is_empty() {
+            self.requeue(connection);
+        }
     }
 
     fn dequeue(&mut self, account_id: u32, ticket: Ticket) -> Option<W> {
         let account = self.accounts.get_mut(&account_id)?;
         let waiter = account.queue.remove(&ticket)?;
 
-        if account.queue.is_empty() {
-            self.waiting.remove(&account_id);
-        }
+        let connection = account.connection.clone();
         if account.is_empty() {
             self.accounts.remove(&account_id);
         }
+        self.requeue(&connection);
         Some(waiter.request)
     }
 }
@@ -576,6 +565,16 @@ impl<C: Connection, W> Accountant<C, W> {
 impl<C: Connection, W> Account<C, W> {
     fn is_empty(&self) -> bool {
         self.balance == Balance::default() && self.queue.is_empty()
+    }
+
+    /// Returns the first of the account's waiting requests.
+    fn candidate(&self) -> Option<Candidate> {
+        let (&ticket, &Waiter { bytes, reviews_at_front, .. }) = self.queue.first_key_value()?;
+        let in_flight = self.balance.in_flight();
+        let age = reviews_at_front.min(AGING_MAX);
+
+        let rank = size_class(in_flight + bytes).saturating_sub(age);
+        Some(Candidate { rank, ticket, account_id: self.connection.id(), bytes, in_flight, age })
     }
 
     fn closing_bytes(&self) -> usize {
@@ -592,10 +591,6 @@ impl<C: Connection, W> Account<C, W> {
         let is_significant = self.backlog > SMALL_BYTES || self.is_in_handshake();
         is_significant && progress * STALL_REVIEWS < self.backlog as u64
     }
-}
-
-fn size_class(bytes: usize) -> u32 {
-    bytes.max(1).ilog2()
 }
 
 #[cfg(test)]
@@ -629,6 +624,47 @@ mod tests {
 
         let decisions = accountant.take_decisions();
         assert!(matches!(decisions[..], [Decision::Close(1), Decision::Close(2)]), "{decisions:?}");
+    }
+
+    #[test]
+    fn change_of_a_claim_visits_no_other_waiter() {
+        const MIB: usize = 1 << 20;
+
+        #[derive(Clone)]
+        struct Counted<'a>(u32, &'a std::cell::Cell<usize>);
+
+        impl Connection for Counted<'_> {
+            fn id(&self) -> u32 {
+                self.1.update(|calls| calls + 1);
+                self.0
+            }
+
+            fn host(&self) -> u128 {
+                u128::from(self.0 % 3)
+            }
+
+            fn transferred(&self) -> u64 {
+                1
+            }
+        }
+
+        let calls = std::cell::Cell::new(0);
+        let mut accountant = Accountant::default();
+        accountant.measure(10 * MIB, 0, 0);
+        for id in 0..6000 {
+            accountant.enqueue(&Counted(id, &calls), MIB, id);
+        }
+
+        let mut running = std::collections::VecDeque::from(accountant.take_decisions());
+        let mut started = BTreeSet::new();
+        while let Some(Decision::Start(id, connection, claim)) = running.pop_front() {
+            started.insert(id);
+            accountant.record(&connection, claim, Claim::default());
+            running.extend(accountant.take_decisions());
+        }
+
+        assert_eq!(started.len(), 6000);
+        assert!(calls.get() < 6000 * 50, "{calls:?}");
     }
 
     #[test]

@@ -6,6 +6,8 @@
 mod accountant;
 pub mod cost;
 mod plan;
+mod queue;
 
-pub use accountant::{Accountant, Claim, Connection, Decision, Purpose, REVIEW_MS, Ticket};
+pub use accountant::{Accountant, Claim, Connection, Decision, Purpose, REVIEW_MS};
 pub use plan::MemoryPlan;
+pub use queue::Ticket;
