@@ -26,10 +26,7 @@ pub fn run(
             let hash = applied.hash(yield_hook)?;
             Ok(Response::Hash(pb::HashResponse { header: Some(applied.header()), hash }))
         }
-        Request::MemberList(_) => Ok(Response::MemberList(pb::MemberListResponse {
-            header: Some(membership_header(applied)),
-            members: applied.members(),
-        })),
+        Request::MemberList(_) => Ok(member_list(applied)),
         other => Err(Error::Fatal(format!("not a read request: {other:?}"))),
     }
 }
@@ -60,6 +57,7 @@ pub fn try_inline(applied: &Applied, request: &Request) -> Option<Result<Respons
     match request {
         Request::Range(r) => applied.try_range_inline(r).map(|result| result.map(Response::Range)),
         Request::Txn(r) => applied.try_read_txn_inline(r).map(|result| result.map(Response::Txn)),
+        Request::MemberList(_) => Some(Ok(member_list(applied))),
         _ => None,
     }
 }
@@ -76,6 +74,11 @@ fn hash_kv(
         compact_revision: hash.compact_revision.0,
         hash_revision: hash.revision.0,
     }))
+}
+
+fn member_list(applied: &Applied) -> Response {
+    let header = Some(membership_header(applied));
+    Response::MemberList(pb::MemberListResponse { header, members: applied.members() })
 }
 
 /// Returns the header for membership responses, which have no revision, as in Go etcd.

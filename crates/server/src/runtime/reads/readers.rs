@@ -200,7 +200,7 @@ impl Readers {
                 return self.list(range, (responder, principal));
             }
             Job::Read { request: Request::Hash(_) | Request::HashKv(_), .. } => &self.hashes,
-            Job::Read { request: Request::Range(_) | Request::MemberList(_), .. } => &self.keys,
+            Job::Read { request: Request::Range(_), .. } => &self.keys,
             Job::Read { .. } | Job::Step(_) => &self.lists,
         };
 
