@@ -14,6 +14,7 @@ use api::pb::authpb::{Permission, Role, User, permission::Type};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message as _;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tracing::info;
 
@@ -382,7 +383,7 @@ impl Store {
         );
 
         self.put_role(role);
-        self.refresh_role_perms(&r.name);
+        self.reset_role_perms(&r.name);
         self.commit_auth_revision();
 
         Ok(Reply::AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse {
@@ -406,7 +407,7 @@ impl Store {
         );
 
         self.put_role(role);
-        self.refresh_role_perms(&r.role);
+        self.reset_role_perms(&r.role);
         self.commit_auth_revision();
 
         Ok(Reply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse {
@@ -446,21 +447,24 @@ impl Store {
         self.state.auth.users.values().filter(holds).map(|user| User::clone(user)).collect()
     }
 
-    /// Recomputes the effective permissions of all users that have the role.
-    fn refresh_role_perms(&mut self, role: &str) {
-        for user in self.users_with_role(role) {
-            self.refresh_user_perms(&user);
-        }
-    }
+    /// Discards the effective permissions of all users that have the role. Those with the same
+    /// roles share the new ones.
+    fn reset_role_perms(&mut self, role: &str) {
+        let auth = &mut self.state.auth;
+        let range_perms = Arc::make_mut(&mut auth.range_perms);
+        let mut by_roles = BTreeMap::new();
 
-    fn refresh_user_perms(&mut self, user: &User) {
-        let range_perms = self.state.auth.merged_perms(user);
-        Arc::make_mut(&mut self.state.auth.range_perms).insert(text(&user.name), range_perms);
+        for (name, user) in auth.users.iter() {
+            if user.roles.iter().any(|held| held == role) {
+                range_perms
+                    .insert(name.clone(), Arc::clone(by_roles.entry(&user.roles).or_default()));
+            }
+        }
     }
 
     fn put_user(&mut self, user: User) {
         self.set(schema::AUTH_USERS, &user.name.clone(), Some(user.encode_to_vec().into()));
-        self.refresh_user_perms(&user);
+        Arc::make_mut(&mut self.state.auth.range_perms).insert(text(&user.name), Arc::default());
         Arc::make_mut(&mut self.state.auth.users).insert(text(&user.name), Arc::new(user));
     }
 

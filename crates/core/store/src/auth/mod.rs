@@ -31,7 +31,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use range_perms::RangePermissions;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// Name of the superuser, which cannot be deleted while authentication is enabled.
 const ROOT_USER: &str = "root";
@@ -65,8 +65,9 @@ pub struct Auth {
     revision: u64,
     users: Arc<BTreeMap<String, Arc<authpb::User>>>,
     roles: Arc<BTreeMap<String, Arc<authpb::Role>>>,
-    /// Effective key permissions of each user, derived from `users` and `roles`.
-    range_perms: Arc<BTreeMap<String, Arc<RangePermissions>>>,
+    /// Effective key permissions of each user, derived from `users` and `roles` at the first check.
+    /// A series of grants would otherwise merge them again for each grant and each user.
+    range_perms: Arc<BTreeMap<String, Arc<OnceLock<RangePermissions>>>>,
     /// For each user, the auth revision since which this member knows the password to be unchanged.
     /// It is kept in memory only and differs between members, so applying an entry must not depend
     /// on it.
@@ -144,7 +145,8 @@ impl Auth {
             return Ok(());
         }
 
-        match self.range_perms.get(&auth_info.user) {
+        let range_perms = self.range_perms.get(&auth_info.user);
+        match range_perms.map(|perms| perms.get_or_init(|| self.merged_perms(user))) {
             Some(range_perms) if range_perms.allow(key, range_end, access) => Ok(()),
             _ => Err(api::Error::PermissionDenied),
         }
@@ -201,8 +203,7 @@ impl Auth {
         auth.users = Arc::new(load(backend, schema::AUTH_USERS, |user: &authpb::User| &user.name)?);
         auth.roles = Arc::new(load(backend, schema::AUTH_ROLES, |role: &authpb::Role| &role.name)?);
 
-        let range_perms =
-            auth.users.iter().map(|(name, user)| (name.clone(), auth.merged_perms(user)));
+        let range_perms = auth.users.keys().map(|name| (name.clone(), Arc::default()));
         auth.range_perms = Arc::new(range_perms.collect());
         let password_revisions = auth.users.keys().map(|name| (name.clone(), auth.revision));
         auth.password_revisions = Arc::new(password_revisions.collect());
@@ -253,9 +254,9 @@ impl Auth {
         bytes
     }
 
-    fn merged_perms(&self, user: &authpb::User) -> Arc<RangePermissions> {
+    fn merged_perms(&self, user: &authpb::User) -> RangePermissions {
         let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
-        Arc::new(RangePermissions::new(roles.flat_map(|role| &role.key_permission)))
+        RangePermissions::new(roles.flat_map(|role| &role.key_permission))
     }
 }
 
