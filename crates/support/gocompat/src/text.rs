@@ -12,17 +12,31 @@ pub fn quote(text: impl AsRef<[u8]>) -> String {
     out.push('"');
 
     for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            quote_char(&mut out, c);
+        // Most text needs no escapes, and is copied in runs.
+        let mut rest = chunk.valid();
+        while let Some(at) =
+            rest.bytes().position(|b| !matches!(b, b' '..=b'~') || b == b'"' || b == b'\\')
+        {
+            let (plain, special) = rest.split_at(at);
+            let mut chars = special.chars();
+            out.push_str(plain);
+            quote_char(&mut out, chars.next().expect("a character starts here"));
+            rest = chars.as_str();
         }
-        for byte in chunk.invalid() {
-            // Writing to a String can't fail.
-            let _ = write!(out, "\\x{byte:02x}");
-        }
+        out.push_str(rest);
+
+        out.extend(chunk.invalid().iter().flat_map(|byte| hex_escape(*byte)).map(char::from));
     }
 
     out.push('"');
     out
+}
+
+/// Returns the escape sequence `\xNN` of a byte, with lowercase digits.
+#[inline]
+pub fn hex_escape(byte: u8) -> [u8; 4] {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    [b'\\', b'x', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]
 }
 
 fn quote_char(out: &mut String, c: char) {
@@ -36,8 +50,8 @@ fn quote_char(out: &mut String, c: char) {
         '\r' => write!(out, "\\r"),
         '\t' => write!(out, "\\t"),
         '\u{b}' => write!(out, "\\v"),
-        c if (c as u32) < 0x20 || c as u32 == 0x7f => write!(out, "\\x{:02x}", c as u32),
-        c if is_printable(c) => write!(out, "{c}"),
+        c if c.is_ascii_control() => return out.extend(hex_escape(c as u8).map(char::from)),
+        c if is_printable(c) => out.write_char(c),
         c if (c as u32) < 0x10000 => write!(out, "\\u{:04x}", c as u32),
         c => write!(out, "\\U{:08x}", c as u32),
     };
@@ -245,7 +259,7 @@ fn json(text: &str, also_escaped: &[char]) -> String {
             c if (c as u32) < 0x20 || also_escaped.contains(&c) => {
                 write!(out, "\\u{:04x}", c as u32)
             }
-            c => write!(out, "{c}"),
+            c => out.write_char(c),
         };
     }
 

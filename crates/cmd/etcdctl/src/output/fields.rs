@@ -5,7 +5,7 @@ use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 
 use pb::response_op::Response as OpResponse;
-use std::fmt::Display;
+use std::fmt::{Display, Write as _};
 
 /// Builder for output in the `fields` format.
 struct Lines {
@@ -133,15 +133,16 @@ pub fn render(output: Output<'_>, hex: bool) -> Option<String> {
 }
 
 impl Lines {
-    fn line(&mut self, name: &str, value: impl Display) {
-        self.text += &format!("\"{name}\" : {value}\n");
+    fn line(&mut self, name: impl Display, value: impl Display) {
+        // Writing to a String can't fail.
+        let _ = writeln!(self.text, "\"{name}\" : {value}");
     }
 
     fn id(&mut self, name: &str, id: u64) {
         if self.hex { self.line(name, format!("{id:x}")) } else { self.line(name, id) }
     }
 
-    fn lease(&mut self, name: &str, id: i64) {
+    fn lease(&mut self, name: impl Display, id: i64) {
         if self.hex { self.line(name, format!("{id:016x}")) } else { self.line(name, id) }
     }
 
@@ -157,13 +158,13 @@ impl Lines {
     }
 
     fn kv(&mut self, prefix: &str, kv: &KeyValue) {
-        let name = |name: &str| format!("{prefix}{name}");
-        self.line(&name("Key"), gocompat::quote(&kv.key));
-        self.line(&name("CreateRevision"), kv.create_revision);
-        self.line(&name("ModRevision"), kv.mod_revision);
-        self.line(&name("Version"), kv.version);
-        self.line(&name("Value"), gocompat::quote(&kv.value));
-        self.lease(&name("Lease"), kv.lease);
+        let name = |name: &'static str| std::fmt::from_fn(move |f| write!(f, "{prefix}{name}"));
+        self.line(name("Key"), gocompat::quote(&kv.key));
+        self.line(name("CreateRevision"), kv.create_revision);
+        self.line(name("ModRevision"), kv.mod_revision);
+        self.line(name("Version"), kv.version);
+        self.line(name("Value"), gocompat::quote(&kv.value));
+        self.lease(name("Lease"), kv.lease);
     }
 
     fn get(&mut self, r: &pb::RangeResponse) {

@@ -80,9 +80,7 @@ fn pair(out: &mut Vec<u8>, kv: &KeyValue, hex: bool) {
 
 fn bytes(out: &mut Vec<u8>, bytes: &[u8], hex: bool) {
     if hex {
-        for byte in bytes {
-            out.extend_from_slice(format!("\\x{byte:02x}").as_bytes());
-        }
+        out.extend(bytes.iter().flat_map(|byte| gocompat::hex_escape(*byte)));
     } else {
         out.extend_from_slice(bytes);
     }
