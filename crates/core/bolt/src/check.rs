@@ -2,6 +2,7 @@
 
 use crate::db::Inner;
 use crate::page::{BUCKET_FLAG, Meta, Page};
+use crate::scan::PageScan;
 use crate::view::{DEPTH_MAX, Root, parse_bucket};
 use crate::{Db, Error};
 use bytes::Bytes;
@@ -23,6 +24,7 @@ struct Walk<'a, 'b> {
     db: &'a Inner,
     visit: PairVisitor<'b>,
     hwm: u64,
+    pages: PageScan,
     /// Extents in use, as a map from first page ID to page count.
     used: BTreeMap<u64, u64>,
 }
@@ -35,8 +37,9 @@ pub(crate) fn reachable(
     meta: &Meta,
     visit: PairVisitor<'_>,
 ) -> Result<Vec<(u64, u64)>, Error> {
-    let mut walk = Walk { db, visit, hwm: meta.hwm, used: BTreeMap::new() };
-    walk.tree(meta.root, Level::Root, None, None, 0)?;
+    let mut walk =
+        Walk { db, visit, hwm: meta.hwm, pages: PageScan::default(), used: BTreeMap::new() };
+    walk.tree(db.page_for_scan(meta.root, meta.hwm)?, Level::Root, None, None, 0)?;
     Ok(walk.used.into_iter().collect())
 }
 
@@ -82,20 +85,19 @@ pub(crate) fn reachable_only_from(db: &Inner, meta: &Meta, used: &[(u64, u64)]) 
 }
 
 impl Walk<'_, '_> {
-    /// Checks the page at `id`, whose keys must lie in `[low, high)`, and everything below it.
+    /// Checks `page`, whose keys must lie in `[low, high)`, and everything below it.
     fn tree(
         &mut self,
-        id: u64,
+        page: Arc<Page>,
         level: Level<'_>,
         low: Option<&[u8]>,
         high: Option<&[u8]>,
         depth: usize,
     ) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::too_deep(id));
+            return Err(Error::too_deep(page.id));
         }
 
-        let page = self.db.page_for_scan(id, self.hwm)?;
         self.mark_used(&page)?;
         check_bounds(&page, low, high)?;
 
@@ -106,7 +108,8 @@ impl Walk<'_, '_> {
         for i in 0..page.count() {
             let child_low = Some(page.key_slice(i));
             let child_high = if i + 1 < page.count() { Some(page.key_slice(i + 1)) } else { high };
-            self.tree(page.child(i), level, child_low, child_high, depth + 1)?;
+            let child = self.pages.child(self.db, &page, i, self.hwm)?;
+            self.tree(child, level, child_low, child_high, depth + 1)?;
         }
         Ok(())
     }
@@ -143,7 +146,10 @@ impl Walk<'_, '_> {
             };
             let (root, _) = parse_bucket(page.id, &page.value(i))?;
             match root {
-                Root::Page(root) => self.tree(root, inner, None, None, depth + 1)?,
+                Root::Page(root) => {
+                    let root = self.db.page_for_scan(root, self.hwm)?;
+                    self.tree(root, inner, None, None, depth + 1)?;
+                }
                 Root::Inline(inline) => self.leaf(&inline, inner, depth + 1)?,
             }
         }
@@ -177,6 +183,11 @@ impl Db {
     /// Verifies every page of the last commit, and checks that each page below the high-water mark
     /// is either in use or free.
     pub fn check(&self) -> Result<(), Error> {
+        self.check_with(&mut |_, _, _| ())
+    }
+
+    /// Like [`Db::check`], and passes all pairs to `visit`, ordered by bucket and key.
+    pub fn check_with(&self, visit: PairVisitor<'_>) -> Result<(), Error> {
         // The view keeps later commits from reusing pages during the walk.
         let view = self.view();
         let (meta, free) = {
@@ -184,7 +195,7 @@ impl Db {
             (state.meta, state.free.pages())
         };
 
-        let extents = reachable(&self.0, &meta, &mut |_, _, _| ())?;
+        let extents = reachable(&self.0, &meta, visit)?;
         let used: u64 = extents.iter().map(|(_, len)| len).sum();
         drop(view);
 

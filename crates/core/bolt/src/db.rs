@@ -69,8 +69,8 @@ pub(crate) struct Inner {
     cache: ShardedCache,
 }
 
-/// A positioned read that either fills the whole buffer or fails.
-type ReadAt = fn(&dyn File, &mut [u8], u64) -> io::Result<()>;
+/// A read that appends all of the bytes with a given offset and length to a buffer, or fails.
+type ReadAt<'a> = &'a dyn Fn(&mut Vec<u8>, u64, usize) -> io::Result<()>;
 
 pub(crate) struct State {
     pub meta: Meta,
@@ -459,6 +459,13 @@ fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Erro
     Ok((meta, prev_meta.filter(|prev| prev.page_size == meta.page_size)))
 }
 
+/// Appends `len` zeros to `bytes`, and returns them.
+fn extend_by(bytes: &mut Vec<u8>, len: usize) -> &mut [u8] {
+    let start = bytes.len();
+    bytes.resize(start + len, 0);
+    &mut bytes[start..]
+}
+
 impl Inner {
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("database state mutex poisoned")
@@ -490,7 +497,12 @@ impl Inner {
             return Ok(page);
         }
 
-        let page = self.read(id, hwm)?;
+        self.read_for_scan(id, hwm, &|bytes, offset, len| self.append_from_file(bytes, offset, len))
+    }
+
+    /// Like `page_for_scan`, for a page that is not cached and whose bytes come from `read`.
+    pub fn read_for_scan(&self, id: u64, hwm: u64, read: ReadAt<'_>) -> Result<Arc<Page>, Error> {
+        let page = Arc::new(Page::parse(id, self.read_extent(id, hwm, read)?)?);
         if !page.is_leaf() {
             self.add_to_cache(&page);
         }
@@ -503,7 +515,10 @@ impl Inner {
             return Ok(page);
         }
 
-        let bytes = self.read_extent(id, hwm, |file, buf, at| match file.try_read_at(buf, at)? {
+        let bytes = self.read_extent(id, hwm, &|bytes, offset, len| match self
+            .file
+            .try_read_at(extend_by(bytes, len), offset)?
+        {
             true => Ok(()),
             false => Err(io::ErrorKind::WouldBlock.into()),
         });
@@ -530,12 +545,17 @@ impl Inner {
     }
 
     fn read(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
-        let bytes = self.read_extent(id, hwm, |file, buf, at| file.read_exact_at(buf, at))?;
-        Ok(Arc::new(Page::parse(id, bytes)?))
+        let read = &|bytes: &mut _, offset, len| self.append_from_file(bytes, offset, len);
+        Ok(Arc::new(Page::parse(id, self.read_extent(id, hwm, read)?)?))
+    }
+
+    /// Appends the `len` bytes at `offset` of the file to `bytes`.
+    pub fn append_from_file(&self, bytes: &mut Vec<u8>, offset: u64, len: usize) -> io::Result<()> {
+        self.file.read_exact_at(extend_by(bytes, len), offset)
     }
 
     /// Reads the raw bytes of a page and its overflow pages.
-    fn read_extent(&self, id: u64, hwm: u64, read: ReadAt) -> Result<Bytes, Error> {
+    fn read_extent(&self, id: u64, hwm: u64, read: ReadAt<'_>) -> Result<Bytes, Error> {
         // Offsets of the header's fields, for error reports.
         const COUNT_OFFSET: usize = 10;
         const OVERFLOW_OFFSET: usize = 12;
@@ -550,9 +570,9 @@ impl Inner {
             if end <= from {
                 return Ok(());
             }
-            bytes.resize(end, 0);
+            bytes.reserve_exact(end - from);
             let offset = id * self.page_size as u64 + from as u64;
-            read(&*self.file, &mut bytes[from..], offset).map_err(Error::io("read a page"))
+            read(bytes, offset, end - from).map_err(Error::io("read a page"))
         };
 
         // The header in the first page gives the length of the whole extent.

@@ -28,6 +28,7 @@ mod node;
 mod page;
 mod read_ahead;
 mod reclaim;
+mod scan;
 mod snapshot;
 mod sync;
 mod tx;

@@ -186,9 +186,11 @@ fn is_leaf(id: u64, flags: u16) -> Result<bool, Error> {
 
 /// Returns the key offset, key length and value length of element `i`. Their sums cannot overflow,
 /// because the fields have 32 bits and `usize` has 64.
+#[inline]
 fn extent(b: &[u8], leaf: bool, i: usize) -> (usize, usize, usize) {
     let at = HEADER + i * ELEMENT;
-    let word = |n: usize| u32_at(b, at + 4 * n) as usize;
+    let element = &b[at..][..ELEMENT];
+    let word = |n: usize| u32_at(element, 4 * n) as usize;
     match leaf {
         true => (at + word(1), word(2), word(3)),
         false => (at + word(0), word(1), 0),
@@ -323,6 +325,13 @@ impl Page {
             }
         }
         Err(low)
+    }
+
+    /// Returns whether `key` lies between the page's first and last key.
+    pub fn covers(&self, key: &[u8]) -> bool {
+        self.count > 0
+            && compare(key, self.key_slice(self.count - 1)).is_le()
+            && compare(key, self.key_slice(0)).is_ge()
     }
 
     /// Returns the number of elements whose keys are less than `key`.

@@ -3,6 +3,7 @@
 use crate::Error;
 use crate::db::Inner;
 use crate::page::{BUCKET_FLAG, Meta, Page, u64_at};
+use crate::scan::PageScan;
 use crate::snapshot::DbSnapshot;
 use bytes::Bytes;
 use std::io;
@@ -59,7 +60,7 @@ impl std::fmt::Debug for View {
     }
 }
 
-/// A page loading strategy: `View::page`, `View::try_page` or `View::page_for_scan`.
+/// A page loading strategy: `View::page` or `View::try_page`.
 type Fetch = fn(&View, u64) -> Result<Arc<Page>, Error>;
 
 /// The root of a bucket's B+tree.
@@ -150,12 +151,6 @@ impl View {
 
     /// Returns the value and flags of `key` in the tree at `root`, loading pages with `fetch`.
     fn find(&self, root: &Root, key: &[u8], fetch: Fetch) -> Result<Option<(Bytes, u32)>, Error> {
-        let leaf = self.leaf(root, key, fetch)?;
-        Ok(leaf.search(key).ok().map(|i| (leaf.value(i), leaf.flags(i))))
-    }
-
-    /// Returns the leaf page that would contain `key`.
-    fn leaf(&self, root: &Root, key: &[u8], fetch: Fetch) -> Result<Arc<Page>, Error> {
         let mut page = match root {
             Root::Page(id) => fetch(self, *id)?,
             Root::Inline(page) => page.clone(),
@@ -163,7 +158,7 @@ impl View {
 
         for _ in 0..DEPTH_MAX {
             if page.is_leaf() {
-                return Ok(page);
+                return Ok(page.search(key).ok().map(|i| (page.value(i), page.flags(i))));
             }
             let child = page.child(page.child_index(key));
             page = fetch(self, child)?;
@@ -224,7 +219,7 @@ impl View {
     /// Returns a reader for one-time lookups of many nearby keys in a bucket. Unlike [`View::get`],
     /// it does not cache leaf pages.
     pub fn scan_reader(&self, bucket: &[u8]) -> Result<ScanReader<'_>, Error> {
-        Ok(ScanReader { view: self, root: self.bucket(bucket)?, leaf: None })
+        Ok(ScanReader { view: self, root: self.bucket(bucket)?, leaf: None, parent: None })
     }
 
     /// Iterates over the bucket's pairs within the bounds in ascending order. The iterator is empty
@@ -329,6 +324,8 @@ pub struct ScanReader<'a> {
     /// The leaf page of the previous lookup. It is searched first, because the next key is likely
     /// on the same page.
     leaf: Option<Arc<Page>>,
+    /// The parent of `leaf`, if it has one.
+    parent: Option<Arc<Page>>,
 }
 
 impl ScanReader<'_> {
@@ -336,15 +333,23 @@ impl ScanReader<'_> {
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let Some(root) = self.root else { return Ok(None) };
 
-        let value = |leaf: &Arc<Page>| leaf.search(key).ok().map(|i| leaf.value(i));
-        if let Some(value) = self.leaf.as_ref().and_then(value) {
-            return Ok(Some(value));
-        }
+        let covers = |page: &&Arc<Page>| page.covers(key);
+        let mut page = match self.leaf.iter().chain(&self.parent).find(covers) {
+            Some(page) => page.clone(),
+            None => self.view.load(root)?,
+        };
 
-        let leaf = self.view.leaf(root, key, View::page_for_scan)?;
-        let found = value(&leaf);
-        self.leaf = Some(leaf);
-        Ok(found)
+        for _ in 0..DEPTH_MAX {
+            if page.is_leaf() {
+                let found = page.search(key).ok().map(|index| page.value(index));
+                self.leaf = Some(page);
+                return Ok(found);
+            }
+
+            let child = self.view.page_for_scan(page.child(page.child_index(key)))?;
+            self.parent = Some(std::mem::replace(&mut page, child));
+        }
+        Err(Error::too_deep(page.id))
     }
 }
 
@@ -356,6 +361,7 @@ pub struct Range {
     start: Bound<Vec<u8>>,
     end: Bound<Vec<u8>>,
     stack: Vec<(Arc<Page>, usize)>,
+    pages: PageScan,
     failed: bool,
 }
 
@@ -371,6 +377,7 @@ impl Range {
             start: owned_bound(start),
             end: owned_bound(end),
             stack: Vec::new(),
+            pages: PageScan::default(),
             failed: false,
         }
     }
@@ -389,12 +396,11 @@ impl Range {
                 continue;
             }
 
-            let page = page.clone();
             let index = *next;
             *next += 1;
 
             if !page.is_leaf() {
-                let child = self.view.page_for_scan(page.child(index))?;
+                let child = self.pages.child(self.view.db(), page, index, self.view.0.meta.hwm)?;
                 self.descend(child, false)?;
                 continue;
             }
