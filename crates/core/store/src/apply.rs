@@ -3,7 +3,7 @@
 
 use crate::applied::{Lease, load_at};
 use crate::auth::{AccessType, AuthInfo};
-use crate::backend::Record;
+use crate::backend::{Backend, Record, RecordReader as _};
 use crate::compare::compare_all;
 use crate::counts::Kind;
 use crate::index::{Replaced, Rev, Span};
@@ -14,7 +14,7 @@ use crate::spans::{End, Spans};
 use crate::store::Store;
 use crate::tree::Tree;
 use crate::values::{EntryValues, PreparedValues};
-use crate::{Error, Event, Prev, entry, schema, validate};
+use crate::{Error, Event, Prev, StoredValue, entry, schema, validate};
 use api::pb::mvccpb::KeyValue;
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::{ConfChange, ConfChangeKind, Entry};
@@ -152,7 +152,8 @@ pub struct ConfChangeResult {
 #[derive(Debug)]
 struct Deletion {
     keys: std::vec::IntoIter<Bytes>,
-    prev_kv: bool,
+    /// `None` unless the response has previous values.
+    previous: Option<PreviousValues>,
     response: pb::DeleteRangeResponse,
     /// For a LeaseRevoke, the lease to remove once its keys are deleted.
     lease: Option<LeaseId>,
@@ -166,13 +167,59 @@ impl Deletion {
     fn new(keys: Vec<Bytes>, prev_kv: bool, response_size: ResponseSize) -> Deletion {
         let response = pb::DeleteRangeResponse::default();
         let keys = keys.into_iter();
-        Deletion { keys, prev_kv, response, lease: None, sub: 0, events: Vec::new(), response_size }
+        let previous = prev_kv.then(PreviousValues::default);
+        Deletion {
+            keys,
+            previous,
+            response,
+            lease: None,
+            sub: 0,
+            events: Vec::new(),
+            response_size,
+        }
     }
 
     /// Returns the number of keys to delete per step. Steps are smaller with `prev_kv`, because
     /// each key may need a disk read.
     fn step(&self, keys_max: usize) -> usize {
-        if self.prev_kv { keys_max.div_ceil(PREV_KV_COST_FACTOR) } else { keys_max }
+        if self.previous.is_some() { keys_max.div_ceil(PREV_KV_COST_FACTOR) } else { keys_max }
+    }
+}
+
+/// The previous values of deleted keys. They are read after the deletion, when their order in the
+/// file is known.
+#[derive(Debug, Default)]
+struct PreviousValues {
+    /// The revision of each value, and its position in the response.
+    order: Vec<(Rev, usize)>,
+    /// Number of leading elements of `order` that are in `kvs`.
+    loaded: usize,
+    kvs: Vec<KeyValue>,
+}
+
+impl PreviousValues {
+    /// Notes the value that a deletion has replaced, if it fits in the response.
+    fn add(&mut self, value: Option<StoredValue>, size: &mut ResponseSize) {
+        if let Some(value) = value
+            && size.add_previous(value.size)
+        {
+            self.order.push((value.rev, self.order.len()));
+        }
+    }
+
+    /// Reads up to `max` more values, once all have been added. Returns whether none is left.
+    fn load(&mut self, backend: &Backend, max: usize) -> Result<bool, Error> {
+        if self.loaded == 0 {
+            self.order.sort_unstable();
+            self.kvs.resize(self.order.len(), KeyValue::default());
+        }
+
+        let remaining = &self.order[self.loaded..];
+        let batch = &remaining[..remaining.len().min(max)];
+        backend.for_each_record(batch, |kv, position| self.kvs[position] = kv)?;
+
+        self.loaded += batch.len();
+        Ok(self.loaded == self.order.len())
     }
 }
 
@@ -541,7 +588,7 @@ impl Store {
     /// Deletes the next batch of keys and returns whether the deletion is complete.
     fn delete_batch(&mut self, deletion: &mut Deletion, keys_max: usize) -> Result<bool, Error> {
         let step = deletion.step(keys_max);
-        let Deletion { keys, prev_kv, response, sub, events, response_size, .. } = deletion;
+        let Deletion { keys, previous, response, sub, events, response_size, .. } = deletion;
         let mut txn = WriteTxn {
             events: std::mem::take(events),
             sub: *sub,
@@ -550,12 +597,18 @@ impl Store {
         };
 
         for key in keys.take(step) {
-            let prev = txn.delete(&key, *prev_kv)?;
-            response.prev_kvs.extend(prev);
+            txn.delete(key, previous.as_mut());
+        }
+
+        let mut is_done = keys.as_slice().is_empty();
+        if is_done && let Some(previous) = previous {
+            is_done = previous.load(&txn.store.state.backend, step)?;
+            if is_done {
+                response.prev_kvs = std::mem::take(&mut previous.kvs);
+            }
         }
 
         *response_size = std::mem::take(&mut txn.response_size);
-        let is_done = keys.as_slice().is_empty();
         if is_done {
             txn.finish();
         } else {
@@ -1112,40 +1165,38 @@ impl WriteTxn<'_> {
     ) -> Result<pb::DeleteRangeResponse, Error> {
         self.store.counts.deletes += 1;
         let keys = self.store.keys_to_delete(r, self.main);
-        let mut response =
-            pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
+        let deleted = keys.len() as i64;
 
-        for key in &keys {
-            let prev = self.delete(key, r.prev_kv && self.store.is_awaited)?;
-            response.prev_kvs.extend(prev);
+        let returns_prev_kv = r.prev_kv && self.store.is_awaited;
+        let mut previous = PreviousValues::default();
+        for key in keys {
+            self.delete(key, returns_prev_kv.then_some(&mut previous));
         }
-        Ok(response)
+
+        previous.load(&self.store.state.backend, usize::MAX)?;
+        Ok(pb::DeleteRangeResponse { header: None, deleted, prev_kvs: previous.kvs })
     }
 
-    /// Deletes the key if it exists. Returns its old value if `prev_kv` is set; otherwise avoids
-    /// blocking on the disk.
-    fn delete(&mut self, key: &Bytes, prev_kv: bool) -> Result<Option<KeyValue>, Error> {
-        if self.store.state.keys.get(key).is_none_or(|h| h.last.version == 0) {
-            return Ok(None);
+    /// Deletes the key if it exists, and notes its value in `previous`.
+    fn delete(&mut self, key: Bytes, previous: Option<&mut PreviousValues>) {
+        if self.store.state.keys.get(&key).is_none_or(|h| h.last.version == 0) {
+            return;
         }
 
-        let old = if prev_kv && self.fits_in_response(key) { self.current(key)? } else { None };
         let rev = self.next_rev();
-        let replaced = self.store.state.keys.tombstone(key, rev);
+        let replaced = self.store.state.keys.tombstone(&key, rev);
         self.store.retire_value(replaced);
-        self.store.live_keys.remove(key);
-
-        let kv = KeyValue { key: key.clone(), mod_revision: self.main.0, ..KeyValue::default() };
-        let kv = Arc::new(kv);
-        self.store.set_record(Record::tombstone(rev, kv.clone()));
+        self.store.live_keys.remove(&key);
         if !failpoint::mutant!("leaseNotDetached") {
-            self.store.detach(key);
+            self.store.detach(&key);
+        }
+        if let Some(previous) = previous {
+            previous.add(replaced.current, &mut self.response_size);
         }
 
-        let prev = prev_of(replaced);
-        self.events.push(Event::Delete { kv, prev });
-
-        Ok(old)
+        let kv = Arc::new(KeyValue { key, mod_revision: self.main.0, ..KeyValue::default() });
+        self.store.set_record(Record::tombstone(rev, kv.clone()));
+        self.events.push(Event::Delete { kv, prev: prev_of(replaced) });
     }
 
     fn txn(&mut self, r: &pb::TxnRequest, path: &TxnPath) -> Result<pb::TxnResponse, Error> {

@@ -17,18 +17,20 @@ impl Store {
     /// Attaches the key to `lease`, detaching it from any other. If `lease` is 0 or unknown, the
     /// key is only detached.
     pub(crate) fn attach(&mut self, key: &[u8], lease: LeaseId) {
-        if self.state.attached.get(key).is_some_and(|before| *before == lease) {
+        if lease == LeaseId::NONE || self.state.leases.get(&lease).is_none() {
+            return self.detach(key);
+        }
+
+        let attached = &mut self.state.attached;
+        if attached.get(key) == Some(&lease) {
             return;
         }
 
-        self.detach(key);
-        if lease != LeaseId::NONE && self.state.leases.get(&lease).is_some() {
-            self.with_lease(lease, |l| {
-                l.keys.insert(key, Attached);
-            });
-            self.state.attached.insert(key, lease);
-            self.state.memory_counts.attached_key_bytes += key.len();
+        match attached.insert(key, lease) {
+            Some(before) => self.with_lease(before, |l| _ = l.keys.remove(key)),
+            None => self.state.memory_counts.attached_key_bytes += key.len(),
         }
+        self.with_lease(lease, |l| _ = l.keys.insert(key, Attached));
     }
 
     /// Detaches the key from its lease, if it has one.

@@ -6,10 +6,10 @@
 //! persistent trees, so a published state is cheap to create and never changes.
 
 use crate::Error;
-use crate::applied::decode_kv;
+use crate::applied::{decode_kv, missing_revision};
 use crate::index::Rev;
 use crate::records::{RecordInfo, shift_crc};
-use crate::schema::{self, parse_revision, revision_key};
+use crate::schema::{self, parse_revision, put_key, revision_key};
 use crate::tree::{Tree, Weighted};
 use api::Revision;
 use api::pb::mvccpb::KeyValue;
@@ -84,7 +84,7 @@ fn crc_around_value(rev: Rev, kv: &KeyValue, value_crc: u32) -> u32 {
     let tail = KeyValue { lease: kv.lease, ..KeyValue::default() };
 
     let mut before = Vec::with_capacity(REVISION_BYTES + kv.encoded_len() - kv.value.len());
-    before.extend(revision_key(rev, false));
+    before.extend(put_key(rev));
     head.encode_raw(&mut before);
     encoding::encode_key(VALUE_FIELD, WireType::LengthDelimited, &mut before);
     encoding::encode_varint(kv.value.len() as u64, &mut before);
@@ -174,9 +174,18 @@ pub trait RecordReader {
     /// Returns the record that the put at `rev` wrote, if it is stored.
     fn get_record(&self, rev: Rev) -> Result<Option<KeyValue>, Self::Error>;
 
-    /// Announces that the records of up to [`bolt::READ_AHEAD_KEYS`] ascending revisions are about
-    /// to be read.
-    fn read_ahead(&self, _revs: impl ExactSizeIterator<Item = Rev>) {}
+    /// Calls `visit` with the record of each revision in `order`, which must ascend, and with the
+    /// number that accompanies it.
+    fn for_each_record(
+        &self,
+        order: &[(Rev, usize)],
+        mut visit: impl FnMut(KeyValue, usize),
+    ) -> Result<(), Self::Error> {
+        for &(rev, position) in order {
+            visit(self.get_record(rev)?.ok_or_else(|| missing_revision(rev))?, position);
+        }
+        Ok(())
+    }
 
     /// Reports work other than reading records, as an equivalent number of bytes. May block to
     /// throttle the caller.
@@ -191,15 +200,16 @@ impl RecordReader for Backend {
             return Ok(Some(record.kv().clone()));
         }
 
-        let stored = self.view.get(schema::KEY.as_bytes(), &revision_key(rev, false))?;
+        let stored = self.view.get(schema::KEY.as_bytes(), &put_key(rev))?;
         stored.as_ref().map(decode_kv).transpose()
     }
 
-    fn read_ahead(&self, revs: impl ExactSizeIterator<Item = Rev>) {
-        if revs.len() > 1 {
-            let keys: Vec<_> = revs.map(|rev| revision_key(rev, false)).collect();
-            self.view.read_ahead(schema::KEY.as_bytes(), &keys);
-        }
+    fn for_each_record(
+        &self,
+        order: &[(Rev, usize)],
+        visit: impl FnMut(KeyValue, usize),
+    ) -> Result<(), Error> {
+        ThrottledReader { backend: self, cancel_check: &|_| true }.for_each_record(order, visit)
     }
 }
 
@@ -214,20 +224,44 @@ pub struct ThrottledReader<'a> {
     pub cancel_check: CancelCheck<'a>,
 }
 
+impl ThrottledReader<'_> {
+    fn check_canceled(&self, value: Option<&KeyValue>) -> Result<(), Error> {
+        let bytes = value.map_or(0, |kv| kv.key.len() + kv.value.len());
+        if (self.cancel_check)(bytes) { Ok(()) } else { Err(api::Error::Canceled.into()) }
+    }
+}
+
 impl RecordReader for ThrottledReader<'_> {
     type Error = Error;
 
     fn get_record(&self, rev: Rev) -> Result<Option<KeyValue>, Error> {
         let value = self.backend.get_record(rev)?;
-        let should_continue = (self.cancel_check)(value.as_ref().map_or(0, KeyValue::encoded_len));
-        if !should_continue {
-            return Err(api::Error::Canceled.into());
-        }
+        self.check_canceled(value.as_ref())?;
         Ok(value)
     }
 
-    fn read_ahead(&self, revs: impl ExactSizeIterator<Item = Rev>) {
-        self.backend.read_ahead(revs);
+    fn for_each_record(
+        &self,
+        order: &[(Rev, usize)],
+        mut visit: impl FnMut(KeyValue, usize),
+    ) -> Result<(), Error> {
+        // The pages of a large read would displace those that are read again.
+        let is_large = order.len() > bolt::READ_AHEAD_KEYS;
+        let mut scan = if is_large { Some(self.backend.scan_reader()?) } else { None };
+
+        for batch in order.chunks(bolt::READ_AHEAD_KEYS) {
+            self.backend.read_ahead(batch.iter().map(|(rev, _)| *rev));
+
+            for &(rev, position) in batch {
+                let kv = match &mut scan {
+                    Some(scan) => scan.get_pair(rev)?,
+                    None => self.backend.get_record(rev)?,
+                };
+                self.check_canceled(kv.as_ref())?;
+                visit(kv.ok_or_else(|| missing_revision(rev))?, position);
+            }
+        }
+        Ok(())
     }
 
     fn throttle(&self, bytes: usize) {
@@ -290,13 +324,11 @@ impl RecordReader for InlineReader<'_> {
 
         let value = match self.backend.unflushed(rev) {
             Some(record) => Some(record.kv().clone()),
-            None => {
-                match self.backend.view.try_get(schema::KEY.as_bytes(), &revision_key(rev, false)) {
-                    Ok(stored) => stored.as_ref().map(decode_kv).transpose()?,
-                    Err(bolt::Error::NotInMemory) => return Err(InlineError::WouldBlock),
-                    Err(e) => return Err(InlineError::Failed(e.into())),
-                }
-            }
+            None => match self.backend.view.try_get(schema::KEY.as_bytes(), &put_key(rev)) {
+                Ok(stored) => stored.as_ref().map(decode_kv).transpose()?,
+                Err(bolt::Error::NotInMemory) => return Err(InlineError::WouldBlock),
+                Err(e) => return Err(InlineError::Failed(e.into())),
+            },
         };
 
         self.spend(value.as_ref().map_or(0, KeyValue::encoded_len))?;
@@ -316,7 +348,15 @@ impl ScanReader<'_> {
     pub fn get_record(&mut self, rev: Rev) -> Result<Option<Bytes>, Error> {
         match self.backend.unflushed(rev) {
             Some(record) => Ok(Some(record.encode())),
-            None => Ok(self.stored.get(&revision_key(rev, false))?),
+            None => Ok(self.stored.get(&put_key(rev))?),
+        }
+    }
+
+    /// Like [`ScanReader::get_record`], but decodes the record.
+    pub fn get_pair(&mut self, rev: Rev) -> Result<Option<KeyValue>, Error> {
+        match self.backend.unflushed(rev) {
+            Some(record) => Ok(Some(record.kv().clone())),
+            None => self.stored.get(&put_key(rev))?.as_ref().map(decode_kv).transpose(),
         }
     }
 }
@@ -329,6 +369,15 @@ impl Backend {
 
     pub fn scan_reader(&self) -> Result<ScanReader<'_>, Error> {
         Ok(ScanReader { backend: self, stored: self.view.scan_reader(schema::KEY.as_bytes())? })
+    }
+
+    /// Announces that the records of up to [`bolt::READ_AHEAD_KEYS`] ascending revisions are about
+    /// to be read.
+    pub fn read_ahead(&self, revs: impl ExactSizeIterator<Item = Rev>) {
+        if revs.len() > 1 {
+            let keys: Vec<_> = revs.map(|rev| revision_key(rev, false)).collect();
+            self.view.read_ahead(schema::KEY.as_bytes(), &keys);
+        }
     }
 
     /// Returns the record of `rev` if it is in an overlay.

@@ -4,6 +4,7 @@ use crate::Error;
 use crate::index::Rev;
 use api::Revision;
 use api::pb::mvccpb::KeyValue;
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// A change to one key.
@@ -107,6 +108,22 @@ pub trait History: Send + Sync {
         max_bytes: usize,
         visit: EventVisitor<'_>,
     ) -> Result<Revision, Error>;
+    /// Like [`History::scan`], but may skip the events outside `range`, a key and a range end.
+    /// Those then do not count toward the limits.
+    ///
+    /// # Errors
+    /// Returns errors from the backend and from `visit`.
+    fn scan_keys(
+        &self,
+        _range: (&Bytes, &Bytes),
+        from: Revision,
+        to: Revision,
+        max_revisions: usize,
+        max_bytes: usize,
+        visit: EventVisitor<'_>,
+    ) -> Result<Revision, Error> {
+        self.scan(from, to, max_revisions, max_bytes, visit)
+    }
     /// Returns all changes from revision `from` onward.
     ///
     /// # Errors

@@ -6,7 +6,6 @@
 //! are read in revision order, which is their order on disk.
 
 use crate::applied::{decode_kv, missing_revision};
-use crate::backend::RecordReader as _;
 use crate::index::{Item, Rev, Span};
 use crate::range::{limit, metadata, passes_filters};
 use crate::{Applied, CancelCheck, Error, StatePin, YieldHook};

@@ -3,7 +3,7 @@
 use crate::applied::decode_kv;
 use crate::index::{Rev, Span};
 use crate::records::RecordInfo;
-use crate::{Applied, Error};
+use crate::{Applied, Error, schema};
 use api::Revision;
 use bolt::YieldHook;
 use bytes::Bytes;
@@ -45,7 +45,8 @@ impl Applied {
         // etcd, apply that filter only if some key exists at `revision`.
         let has_live_keys = self.has_live_keys(revision);
 
-        let mut hasher = KvHasher::new(revision, self.compact_revision);
+        let filter = KvHasher::new(revision, self.compact_revision);
+        let mut crc = BufferedCrc::new(filter.crc);
         let mut records = self.backend.revisions(Rev::default())?;
         while let Some((rev, tombstone, value)) = records.advance()? {
             if rev.main > revision {
@@ -54,10 +55,12 @@ impl Applied {
 
             yield_hook(value.len());
             let is_current_value = || self.is_current_value(rev, &value, revision);
-            hasher.add(&RecordInfo::of(rev, tombstone, &value), has_live_keys, is_current_value)?;
+            if filter.includes(rev, tombstone, has_live_keys, is_current_value)? {
+                crc.add_record(rev, tombstone, &value);
+            }
         }
 
-        Ok(hasher.finish())
+        Ok(KvHash { hash: crc.finish(), ..filter.finish() })
     }
 
     /// Returns whether any key exists at `revision`.
@@ -83,18 +86,14 @@ impl Applied {
 
     /// Computes the CRC-32C of all buckets for the Hash RPC.
     pub fn hash(&self, yield_hook: YieldHook<'_>) -> Result<u32, Error> {
-        use crate::schema;
-
-        let mut crc = 0;
-        let mut add = |bytes: &[u8]| crc = crc32c::crc32c_append(crc, bytes);
+        let mut crc = BufferedCrc::new(0);
 
         for bucket in schema::BUCKETS {
-            add(bucket.as_bytes());
+            crc.add(bucket.as_bytes());
             if bucket == schema::KEY {
                 let mut revisions = self.backend.revisions(Rev::default())?;
                 while let Some((rev, tombstone, value)) = revisions.advance()? {
-                    add(&schema::revision_key(rev, tombstone));
-                    add(&value);
+                    crc.add_record(rev, tombstone, &value);
                     yield_hook(value.len());
                 }
                 continue;
@@ -104,13 +103,13 @@ impl Applied {
                 // Skip the metadata that may differ between members with the same contents.
                 let local = [schema::CONSISTENT_INDEX, schema::TERM, schema::STORAGE_VERSION];
                 if bucket != schema::META || !local.contains(&key.as_ref()) {
-                    add(&key);
-                    add(&value);
+                    crc.add(&key);
+                    crc.add(&value);
                 }
             }
         }
 
-        Ok(crc)
+        Ok(crc.finish())
     }
 }
 
@@ -139,25 +138,86 @@ impl KvHasher {
         filtering: bool,
         keep: impl FnOnce() -> Result<bool, Error>,
     ) -> Result<(), Error> {
-        let RecordInfo { rev, tombstone, .. } = *record;
+        if self.includes(record.rev, record.tombstone, filtering, keep)? {
+            self.crc = record.extend_crc(self.crc);
+        }
+        Ok(())
+    }
+
+    fn includes(
+        &self,
+        rev: Rev,
+        tombstone: bool,
+        filtering: bool,
+        keep: impl FnOnce() -> Result<bool, Error>,
+    ) -> Result<bool, Error> {
         if rev.main > self.revision {
-            return Ok(());
+            return Ok(false);
         }
 
         let is_compacted = rev.main <= self.compact_revision;
         if filtering && is_compacted && !keep()? {
-            return Ok(());
+            return Ok(false);
         }
 
-        if tombstone && rev.main == self.compact_revision {
-            return Ok(());
-        }
-
-        self.crc = record.extend_crc(self.crc);
-        Ok(())
+        Ok(!(tombstone && rev.main == self.compact_revision))
     }
 
     pub fn finish(&self) -> KvHash {
         KvHash { hash: self.crc, revision: self.revision, compact_revision: self.compact_revision }
+    }
+}
+
+/// Computes the CRC-32C of many short inputs. It joins them first, because the CPU checksums a long
+/// input three times as fast.
+#[derive(Debug)]
+pub struct BufferedCrc {
+    crc: u32,
+    buffer: Vec<u8>,
+}
+
+impl BufferedCrc {
+    const BUFFER_BYTES: usize = 24 << 10;
+
+    /// Continues the checksum `crc`, which is 0 for no input.
+    pub fn new(crc: u32) -> BufferedCrc {
+        BufferedCrc { crc, buffer: Vec::new() }
+    }
+
+    pub fn add(&mut self, bytes: &[u8]) {
+        if bytes.len() < Self::BUFFER_BYTES && self.buffer.len() < Self::BUFFER_BYTES {
+            return self.buffer.extend_from_slice(bytes);
+        }
+
+        self.crc = crc32c::crc32c_append(self.finish(), bytes);
+        self.buffer.clear();
+    }
+
+    fn add_record(&mut self, rev: Rev, tombstone: bool, value: &[u8]) {
+        schema::put_revision_key(rev, tombstone, &mut self.buffer);
+        self.add(value);
+    }
+
+    /// Returns the checksum of the input so far.
+    pub fn finish(&self) -> u32 {
+        crc32c::crc32c_append(self.crc, &self.buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffered_crc_equals_crc_of_concatenation() {
+        let mut buffered = BufferedCrc::new(7);
+        let mut direct = 7;
+
+        for len in [0, 5, 20_000, 20_000, 1, 100_000, 3, 24 << 10, 0] {
+            let bytes = vec![len as u8; len];
+            buffered.add(&bytes);
+            direct = crc32c::crc32c_append(direct, &bytes);
+            assert_eq!(buffered.finish(), direct, "{len}");
+        }
     }
 }

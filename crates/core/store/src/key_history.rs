@@ -96,6 +96,14 @@ impl KeyHistory {
         self.older.as_ref()?.floor(rev)
     }
 
+    /// Returns the first revision at or above `rev`.
+    pub fn ceiling(&self, rev: Rev) -> Option<Item> {
+        if self.last.rev < rev {
+            return None;
+        }
+        self.older.as_ref().and_then(|older| older.ceiling(rev)).or(Some(self.last))
+    }
+
     /// Returns the number of revisions.
     pub fn revisions(&self) -> usize {
         1 + self.packed().flat_map(packed::items).count()
@@ -204,6 +212,14 @@ impl Older {
             let (_, chunk) = self.chunks.as_ref()?.floor(&rev)?;
             floor(chunk, rev)
         })
+    }
+
+    fn ceiling(&self, rev: Rev) -> Option<Item> {
+        let chunks = self.chunks.iter().flat_map(|chunks| {
+            let first = chunks.floor(&rev).map_or(rev, |(first, _)| *first);
+            chunks.range_from(&first).map(|(_, chunk)| &chunk[..])
+        });
+        chunks.chain([&self.tail[..]]).flat_map(packed::items).find(|item| item.rev >= rev)
     }
 
     fn first_chunk(&self) -> Option<&Chunk> {

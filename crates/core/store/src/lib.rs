@@ -77,7 +77,7 @@ pub use digest::Digests;
 pub use encoded::{EncodedRange, RangeCursor, RangeOutput};
 pub use entry::{CheckedEntry, InvalidEntry, check_entry, is_v2, min_etcd_version};
 pub use error::Error;
-pub use hash::KvHash;
+pub use hash::{BufferedCrc, KvHash};
 pub use members::{ChangeContext, Downgrade, Member, member_json, promotion_json};
 pub use memory::{Cost, Estimator, MemoryLimits};
 pub use pins::{StatePin, StatePins};

@@ -167,15 +167,25 @@ impl Prefetch {
 
     /// Reads the records. Errors are left for apply to report.
     pub fn run(&self, applied: &Applied, yield_hook: YieldHook<'_>) {
+        let cost = |item: &Item| item.size as usize + PAGE_BYTES;
         let mut bytes = 0;
-        for item in self.items(applied) {
-            let cost = item.size as usize + PAGE_BYTES;
-            bytes += cost;
-            if bytes > BYTES_MAX || applied.backend.get_record(item.rev).is_err() {
-                return;
-            }
+        let mut items = Vec::from_iter(self.items(applied).take_while(|item| {
+            yield_hook(0);
+            bytes += cost(item);
+            bytes <= BYTES_MAX
+        }));
 
-            yield_hook(cost);
+        // That is the order of the file.
+        items.sort_unstable_by_key(|item| item.rev);
+        for batch in items.chunks(bolt::READ_AHEAD_KEYS) {
+            applied.backend.read_ahead(batch.iter().map(|item| item.rev));
+
+            for item in batch {
+                if applied.backend.get_record(item.rev).is_err() {
+                    return;
+                }
+                yield_hook(cost(item));
+            }
         }
     }
 

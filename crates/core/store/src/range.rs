@@ -1,6 +1,6 @@
 //! Executes a Range request: selects its keys in the index, sorts them, and loads their records.
 
-use crate::applied::{load, load_at};
+use crate::applied::load;
 use crate::backend::RecordReader;
 use crate::index::{Item, KeyIndex, Rev, Span};
 use crate::response_limit::ResponseSize;
@@ -39,11 +39,10 @@ type Found<'a> = Vec<(&'a [u8], Item)>;
 /// Returns each key's revision and position in the response, sorted by revision. The backend is
 /// ordered by revision, so each page is then read once. Reading in key order could load a page per
 /// key.
-fn in_revision_order<R: RecordReader>(records: &R, found: Found<'_>) -> Vec<(Rev, usize)> {
+fn in_revision_order<R: RecordReader>(records: &R, found: &Found<'_>) -> Vec<(Rev, usize)> {
     let mut step = step_counter(records);
     let mut order: Vec<_> =
         found.iter().map(|(_, item)| item.rev).zip(0..).inspect(|_| step()).collect();
-    drop(found);
 
     order.sort_unstable_by(|a, b| {
         step();
@@ -53,17 +52,18 @@ fn in_revision_order<R: RecordReader>(records: &R, found: Found<'_>) -> Vec<(Rev
 }
 
 fn load_all<R: RecordReader>(records: &R, found: Found<'_>) -> Result<Vec<KeyValue>, R::Error> {
+    if let [(_, item)] = &found[..] {
+        return Ok(vec![load(records, item)?]);
+    }
+
     let mut step = step_counter(records);
     let mut kvs: Vec<KeyValue> =
         found.iter().map(|_| KeyValue::default()).inspect(|_| step()).collect();
 
-    for batch in in_revision_order(records, found).chunks(bolt::READ_AHEAD_KEYS) {
-        records.read_ahead(batch.iter().map(|(rev, _)| *rev));
+    let order = in_revision_order(records, &found);
+    drop(found);
 
-        for &(rev, position) in batch {
-            kvs[position] = load_at(records, rev)?;
-        }
-    }
+    records.for_each_record(&order, |kv, position| kvs[position] = kv)?;
     Ok(kvs)
 }
 
@@ -314,20 +314,32 @@ fn load_sorted_by_value<R: RecordReader>(
     found: &Found<'_>,
     size: &mut ResponseSize,
 ) -> Result<Vec<KeyValue>, R::Error> {
-    // The sort holds all values at once, but only those within the limit stay in the response.
     size.add_sorted(found).map_err(Error::from)?;
 
-    let mut kvs = load_all(records, found.clone())?;
-    kvs.sort_by(
-        |a, b| if is_descending(r) { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) },
-    );
-    kvs.truncate(limit(r).unwrap_or(usize::MAX));
-    kvs.shrink_to_fit();
+    // Equal values stay in key order.
+    let compare = |(a, a_position): &(KeyValue, usize), (b, b_position): &(KeyValue, usize)| {
+        let by_value = if is_descending(r) { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) };
+        by_value.then(a_position.cmp(b_position))
+    };
 
-    let position = |kv: &KeyValue| found.partition_point(|(key, _)| *key < kv.key.as_ref());
-    let kept: Found<'_> = kvs.iter().map(|kv| found[position(kv)]).collect();
+    // Drop the pairs that can no longer be within the limit, because each holds a page.
+    let limit = limit(r).unwrap_or(usize::MAX);
+    let mut sorted = Vec::new();
+    records.for_each_record(&in_revision_order(records, found), |kv, position| {
+        sorted.push((kv, position));
+        if sorted.len() / 2 > limit {
+            sorted.select_nth_unstable_by(limit, compare);
+            sorted.truncate(limit);
+        }
+    })?;
+    sorted.sort_unstable_by(compare);
+    sorted.truncate(limit);
+
+    let kept: Found<'_> = sorted.iter().map(|(_, position)| found[*position]).collect();
     size.add(&kept, r.keys_only, true).map_err(Error::from)?;
 
+    let mut kvs = Vec::from_iter(sorted.into_iter().map(|(kv, _)| kv));
+    kvs.shrink_to_fit();
     if r.keys_only {
         for kv in &mut kvs {
             kv.value = Bytes::new();

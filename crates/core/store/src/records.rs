@@ -12,7 +12,7 @@
 //! ```
 
 use crate::index::Rev;
-use crate::schema::revision_key;
+use crate::schema::put_key;
 use crate::tree::Tree;
 use api::Revision;
 use bytes::{Buf as _, BufMut as _};
@@ -36,7 +36,10 @@ pub struct RecordInfo {
 impl RecordInfo {
     /// Describes the record with the given revision and value.
     pub fn of(rev: Rev, tombstone: bool, value: &[u8]) -> RecordInfo {
-        let key_crc = crc32c::crc32c(&revision_key(rev, tombstone));
+        let mut key = [b't'; 18];
+        key[..17].copy_from_slice(&put_key(rev));
+
+        let key_crc = crc32c::crc32c(&key[..17 + usize::from(tombstone)]);
         let crc = crc32c::crc32c_append(key_crc, value);
         // Backend values are smaller than 2 GiB.
         RecordInfo { rev, tombstone, len: value.len() as u32, crc }
@@ -200,6 +203,7 @@ pub(crate) fn shift_crc(crc: u32, len: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::schema::revision_key;
 
     #[test]
     fn combined_crc_equals_crc_of_concatenation() {

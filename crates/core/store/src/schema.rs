@@ -41,6 +41,13 @@ pub fn revision_key(rev: Rev, tombstone: bool) -> Vec<u8> {
     key
 }
 
+/// Returns the [`revision_key`] of a put without allocating.
+pub(crate) fn put_key(rev: Rev) -> [u8; 17] {
+    let mut key = [0; 17];
+    put_revision_key(rev, false, &mut &mut key[..]);
+    key
+}
+
 /// Appends the [`revision_key`] to `out`.
 pub(crate) fn put_revision_key(rev: Rev, tombstone: bool, out: &mut impl bytes::BufMut) {
     out.put_i64(rev.main.0);

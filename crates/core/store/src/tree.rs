@@ -38,6 +38,13 @@ fn reserve_in_steps<T>(elements: &mut Vec<T>, more: usize, step: usize) {
     }
 }
 
+/// Returns a copy of `elements` that has capacity for `more`.
+fn copy_with_space<T: Clone>(elements: &[T], more: usize) -> Vec<T> {
+    let mut copy = Vec::with_capacity(elements.len() + more);
+    copy.extend_from_slice(elements);
+    copy
+}
+
 /// Splits the vector at `at`, leaving no spare capacity in either half.
 fn split_off<T>(elements: &mut Vec<T>, at: usize) -> Vec<T> {
     let right = elements.split_off(at);
@@ -195,7 +202,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
         match found {
             Ok(at) => *self.values.get_mut(at) = value,
             Err(at) => {
-                Arc::make_mut(&mut self.keys).insert(at, key);
+                K::insert_shared(&mut self.keys, at, key);
                 self.values.insert(at, value);
             }
         }

@@ -2,7 +2,7 @@
 
 use super::CheckpointOptions;
 use super::format::{Changes, END, Encoder, KEYS, Position, RECORDS};
-use crate::index::Rev;
+use crate::index::{KeyIndex, Rev};
 use crate::restore::Derived;
 use bolt::{Allocation, YieldHook};
 use disk::{File, OpenOptions, SharedDisk};
@@ -12,6 +12,9 @@ use std::path::PathBuf;
 /// The checkpoint is replaced when its journal exceeds 1/N of its base. A byte of the journal takes
 /// several times longer to load, so the two parts then take about equally long.
 const JOURNAL_DIVISOR: u64 = 4;
+/// The bytes of keys beyond this length do not count toward that limit. Loading them is a plain
+/// copy, which takes as long from a base.
+const USUAL_KEY_BYTES: usize = 256;
 /// Number of backend commits to wait after a failure before a new checkpoint is started. It doubles
 /// with each further failure, because a busy member commits ten times per second.
 const RETRY_COMMITS_MIN: u32 = 100;
@@ -84,11 +87,12 @@ impl Checkpointer {
     }
 
     /// Returns whether to start a new checkpoint of a backend that has `db_bytes` in use.
-    pub fn needs_base(&self, db_bytes: u64) -> bool {
+    pub fn needs_base(&self, db_bytes: u64, keys: &KeyIndex) -> bool {
         let is_due = match &self.journal {
             Some(journal) => {
                 let journal_bytes = journal.end.offset - journal.base_bytes;
-                let limit = journal.base_bytes / JOURNAL_DIVISOR;
+                let long_key_bytes = keys.key_bytes().saturating_sub(keys.len() * USUAL_KEY_BYTES);
+                let limit = journal.base_bytes / JOURNAL_DIVISOR + long_key_bytes as u64;
                 journal_bytes > limit.max(self.options.slice_bytes as u64)
             }
             None => db_bytes >= self.options.min_db_bytes,

@@ -18,9 +18,9 @@ impl Store {
     /// Returns whether the index checkpoint needs a flush job even if there are no changes. Must
     /// not be called while one runs.
     pub fn has_checkpoint_work(&self) -> bool {
-        self.checkpointer
-            .lock()
-            .is_some_and(|c| c.is_writing_base() || c.needs_base(self.file.in_use))
+        self.checkpointer.lock().is_some_and(|c| {
+            c.is_writing_base() || c.needs_base(self.file.in_use, &self.state.keys)
+        })
     }
 
     // ---- flush ----
@@ -67,7 +67,10 @@ impl Store {
 
         // If the index checkpoint needs a new base, capture it now. `Flush::run` adds the records.
         let revision = self.state.revision;
-        let needs_base = self.checkpointer.lock().is_some_and(|c| c.needs_base(self.file.in_use));
+        let needs_base = self
+            .checkpointer
+            .lock()
+            .is_some_and(|c| c.needs_base(self.file.in_use, &self.state.keys));
         let base = needs_base.then(|| Derived {
             keys: self.state.keys.clone(),
             records: RecordTable::default(),

@@ -9,7 +9,7 @@
 //! few elements may therefore be overridden, and none in a short column. Otherwise a root with two
 //! children could retain an entire old tree.
 
-use super::reserve_in_steps;
+use super::{copy_with_space, reserve_in_steps};
 use std::sync::Arc;
 
 /// Number of elements by which the array of a tree node's values or children grows when it is full.
@@ -111,6 +111,10 @@ impl<T: Clone> Column<T> {
     }
 
     pub fn insert(&mut self, at: usize, element: T) {
+        if Arc::get_mut(&mut self.base).is_none() {
+            self.base = Arc::new(copy_with_space(&self.base, 1));
+        }
+
         let all = self.make_mut();
         reserve_in_steps(all, 1, GROWTH_STEP);
         all.insert(at, element);

@@ -1,6 +1,6 @@
 //! Storage for the sorted keys of a tree node.
 
-use super::{reserve_in_steps, split_off};
+use super::{copy_with_space, reserve_in_steps, split_off};
 use std::cmp::Ordering;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -23,6 +23,12 @@ pub trait Keys: Clone + Debug + Default {
     fn get(&self, at: usize) -> &Self::Key;
     fn insert(&mut self, at: usize, key: &Self::Key);
     fn remove(&mut self, at: usize);
+
+    /// Inserts `key` into `this`, which it first copies if a clone shares it.
+    fn insert_shared(this: &mut Arc<Self>, at: usize, key: &Self::Key) {
+        Arc::make_mut(this).insert(at, key);
+    }
+
     fn clear(&mut self);
     fn split_off(&mut self, at: usize) -> Self;
     fn append(&mut self, greater: &Self);
@@ -127,10 +133,24 @@ impl Keys for Strings {
         self.ends.len()
     }
 
+    #[inline]
     fn get(&self, at: usize) -> &[u8] {
         // An empty slot stands for a long key if there is one, and otherwise for the empty key.
         let inline = &self.bytes[self.start(at)..self.ends[at]];
         if inline.is_empty() { self.get_long(at).unwrap_or_default() } else { inline }
+    }
+
+    fn insert_shared(this: &mut Arc<Self>, at: usize, key: &[u8]) {
+        // A plain copy has no free space, so the insertion would copy it again.
+        if Arc::get_mut(this).is_none() {
+            let inline_bytes = if key.len() > INLINE_KEY_BYTES_MAX { 0 } else { key.len() };
+            *this = Arc::new(Strings {
+                bytes: copy_with_space(&this.bytes, inline_bytes),
+                ends: copy_with_space(&this.ends, 1),
+                long: this.long.clone(),
+            });
+        }
+        Arc::make_mut(this).insert(at, key);
     }
 
     fn insert(&mut self, at: usize, mut key: &[u8]) {

@@ -134,9 +134,13 @@ impl HistoryJob {
             Ok(())
         };
 
-        let scanned = match from <= revision {
-            true => history.scan(from, revision, REVISIONS_PER_READ, scan_bytes, &mut visit)?,
-            false => revision,
+        let scanned = if from > revision {
+            revision
+        } else if self.uniform {
+            let range = (&self.filter.key, &self.filter.end);
+            history.scan_keys(range, from, revision, REVISIONS_PER_READ, scan_bytes, &mut visit)?
+        } else {
+            history.scan(from, revision, REVISIONS_PER_READ, scan_bytes, &mut visit)?
         };
         let is_oversized = batch.is_oversized();
 

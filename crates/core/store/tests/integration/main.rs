@@ -4,6 +4,7 @@ mod auth;
 mod compaction;
 mod data_digest;
 mod extreme_values;
+mod history;
 mod leases;
 mod memory;
 mod prefetch;
