@@ -9,7 +9,8 @@ pub const BYTES: u64 = 32;
 /// The size of a database is a multiple of this many bytes, so the size of a file shows whether a
 /// checksum follows.
 const SECTOR_BYTES: u64 = 512;
-const BUFFER_BYTES: usize = 1 << 20;
+/// Bytes that are read at a time. They stay in the CPU's cache until they are hashed.
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// Result of [`verify`].
 #[derive(Debug, PartialEq, Eq)]
@@ -34,7 +35,20 @@ pub fn is_present(size: u64) -> bool {
 ///
 /// # Errors
 /// The file cannot be read.
-pub fn verify(mut file: &File) -> io::Result<Checksum> {
+pub fn verify(file: &File) -> io::Result<Checksum> {
+    verify_and_copy(file, &mut io::sink(), "verifying the checksum")
+}
+
+/// Like [`verify`], and writes the bytes that the checksum covers to `copy`. `activity` labels
+/// the progress bar.
+///
+/// # Errors
+/// The file cannot be read, or `copy` cannot be written.
+pub fn verify_and_copy(
+    mut file: &File,
+    copy: &mut dyn io::Write,
+    activity: &str,
+) -> io::Result<Checksum> {
     let size = file.metadata()?.len();
     if !is_present(size) {
         return Ok(if size % SECTOR_BYTES == 0 { Checksum::Absent } else { Checksum::BadLength });
@@ -44,10 +58,11 @@ pub fn verify(mut file: &File) -> io::Result<Checksum> {
     let mut hasher = digest::Context::new(&digest::SHA256);
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut contents = file.take(size - BYTES);
-    let progress = cli::progress::Progress::bytes("verifying the checksum", size);
+    let progress = cli::progress::Progress::bytes(activity, size);
     while let bytes_read @ 1.. = contents.read(&mut buffer)? {
         progress.advance(bytes_read);
         hasher.update(&buffer[..bytes_read]);
+        copy.write_all(&buffer[..bytes_read])?;
     }
 
     let mut stored = [0; BYTES as usize];
@@ -78,5 +93,17 @@ pub fn verify_path(path: &std::path::Path) -> Result<Checksum, cli::Exit> {
     let verified = File::open(path).and_then(|file| verify(&file));
     verified.map_err(|e| {
         cli::Exit::error(format!("read {}: {}", path.display(), gocompat::format_os_error(&e)))
+    })
+}
+
+/// Runs `work` while another thread runs [`verify_path`], and returns both results.
+pub fn verify_beside<T>(
+    path: &std::path::Path,
+    work: impl FnOnce() -> T,
+) -> (T, Result<Checksum, cli::Exit>) {
+    std::thread::scope(|scope| {
+        let checksum = scope.spawn(|| verify_path(path));
+        let result = work();
+        (result, checksum.join().expect("verifying a checksum does not panic"))
     })
 }

@@ -107,6 +107,19 @@ pub fn wait_for(
 /// # Errors
 /// Fails if the file is still locked after `timeout` or is not a valid database.
 pub fn open(path: &Path, read_only: bool, timeout: Duration) -> Result<Db, Exit> {
+    open_with(path, read_only, timeout, &mut |_, _, _| ())
+}
+
+/// Like [`open`]. Unless `read_only` is set, that reads all pages, whose pairs it passes to `visit`.
+///
+/// # Errors
+/// As [`open`].
+pub fn open_with(
+    path: &Path,
+    read_only: bool,
+    timeout: Duration,
+    visit: bolt::PairVisitor<'_>,
+) -> Result<Db, Exit> {
     must_be_unpacked(path).map_err(Exit::error)?;
 
     // Verify a member's backend against its page checksums, so that no tool copies damaged data.
@@ -122,8 +135,8 @@ pub fn open(path: &Path, read_only: bool, timeout: Duration) -> Result<Db, Exit>
             checksums: checksums.clone(),
             ..Options::default()
         };
-        match Db::open(RealDisk::shared(), path, options) {
-            Ok(db) => opened = Some(db),
+        match Db::open_with(RealDisk::shared(), path, options, &mut |_| None, visit) {
+            Ok((db, _)) => opened = Some(db),
             Err(Error::Locked { .. }) => return Ok(false),
             Err(e) => return Err(db_error_at(path)(e)),
         }

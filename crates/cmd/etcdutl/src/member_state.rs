@@ -63,7 +63,9 @@ impl MemberState {
         let quarantine = load_quarantine(&disk, &layout)?;
 
         let db = file::open(&layout.db, true, lock_timeout)?;
-        db.check().map_err(file::db_error_at(&layout.db))?;
+        let mut newest = status::Newest::default();
+        db.check_with(&mut |bucket, key, value| _ = newest.visit(bucket, key, value))
+            .map_err(file::db_error_at(&layout.db))?;
 
         // Read the WAL from its newest raft snapshot on.
         let snapshot = boot::newest_snapshot(&disk, &layout).map_err(boot_error)?;
@@ -75,8 +77,7 @@ impl MemberState {
         let view = db.view();
         let applied =
             store::offline::consistent_index(&view).map_err(file::db_error_at(&layout.db))?;
-        let revision =
-            status::records(&view)?.try_fold(0, |_, record| record.map(|record| record.main))?;
+        let revision = newest.revision()?;
 
         // The database has the membership as of the applied index, and the WAL has later changes.
         let mut members = members(&view)?;

@@ -14,12 +14,10 @@ use gocompat::{MemberUrl, log_string, urls_map};
 use member::restore::Alarms;
 use member::{InitialCluster, Layout};
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{Read, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-const COPY_BYTES: usize = 1 << 20;
 
 /// Flags of `snapshot restore`.
 pub const FLAGS: &[Flag] = &[
@@ -94,8 +92,12 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     plan.ensure_target_empty()?;
 
     plan.log("snapshot/v3_snapshot.go:306", "restoring snapshot");
-    let (mut source, size) = open_verified(&plan)?;
-    plan.execute(|db_path| copy(&mut source, size, db_path).map_err(|e| plan.io_error(&e)))?;
+    let (source, size) = open_source(&plan)?;
+    plan.execute(|db_path| match copy(&plan, &source, size, db_path) {
+        Ok(Checksum::Mismatch(error)) => Err(Exit::error(error)),
+        Ok(_) => Ok(()),
+        Err(e) => Err(plan.io_error(&e)),
+    })?;
     warn_of_ignored_wal(&plan.source);
 
     plan.log("snapshot/v3_snapshot.go:334", "restored snapshot");
@@ -293,16 +295,15 @@ fn ensure_target_empty(plan: &RestorePlan) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Opens the snapshot file and verifies its checksum. Returns the rewound file and the database
-/// size without the checksum.
-fn open_verified(plan: &RestorePlan) -> Result<(File, u64), Exit> {
+/// Opens the snapshot file. Returns it and the size of the database without the checksum.
+fn open_source(plan: &RestorePlan) -> Result<(File, u64), Exit> {
     let path = plan.source.display();
     let text = |operation: &str, e: &std::io::Error| {
         Exit::error(format!("{operation} {path}: {}", gocompat::format_os_error(e)))
     };
 
     file::must_be_unpacked(&plan.source).map_err(Exit::error)?;
-    let mut source = File::open(&plan.source).map_err(|e| text("open", &e))?;
+    let source = File::open(&plan.source).map_err(|e| text("open", &e))?;
     let size = source.metadata().map_err(|e| text("stat", &e))?.len();
     if size < checksum::BYTES {
         return Err(Exit::error(format!("seek {path}: invalid argument")));
@@ -312,53 +313,36 @@ fn open_verified(plan: &RestorePlan) -> Result<(File, u64), Exit> {
     if !has_checksum && !plan.skip_hash_check {
         return Err(Exit::error("snapshot missing hash but --skip-hash-check=false"));
     }
-    if !plan.skip_hash_check {
-        let verified = checksum::verify(&source).map_err(|e| text("read", &e))?;
-        if let Checksum::Mismatch(error) = verified {
-            return Err(Exit::error(error));
-        }
-    }
 
-    source.seek(SeekFrom::Start(0)).map_err(|e| text("seek", &e))?;
     let db_size = if has_checksum { size - checksum::BYTES } else { size };
     Ok((source, db_size))
 }
 
-fn for_each_chunk(
-    source: &mut File,
-    size: u64,
-    mut each: impl FnMut(&[u8]) -> std::io::Result<()>,
-) -> std::io::Result<()> {
-    let mut buffer = vec![0; COPY_BYTES];
-    let mut left = size;
-    while left > 0 {
-        let chunk_len = usize::try_from(left).unwrap_or(COPY_BYTES).min(COPY_BYTES);
-        source.read_exact(&mut buffer[..chunk_len])?;
-        each(&buffer[..chunk_len])?;
-        left -= chunk_len as u64;
-    }
-    Ok(())
-}
-
-fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
+/// Copies the first `size` bytes of `source` durably, and verifies them unless the plan skips that.
+fn copy(plan: &RestorePlan, source: &File, size: u64, target: &Path) -> io::Result<Checksum> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(target)?;
 
-    let progress = Progress::bytes("copying the database", size);
-    for_each_chunk(source, size, |chunk| {
-        progress.advance(chunk.len());
-        file.write_all(chunk)
-    })?;
+    let activity = "copying the database";
+    let checksum = if plan.skip_hash_check {
+        let _progress = Progress::spinner(activity);
+        io::copy(&mut source.take(size), &mut file)?;
+        Checksum::Absent
+    } else {
+        checksum::verify_and_copy(source, &mut file, activity)?
+    };
 
-    file.sync_all()
+    file.sync_all()?;
+    Ok(checksum)
 }
 
 /// Rewrites the copied database for the new cluster in one transaction: replaces the members,
 /// resets the consistent index and term, and applies `--bump-revision`. Returns the revision before
 /// the bump.
 fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
-    let db = file::open(path, false, Duration::ZERO)?;
-    let newest =
-        status::records(&db.view())?.try_fold(0, |_, record| record.map(|record| record.main))?;
+    let mut newest = status::Newest::default();
+    let visit = &mut |bucket: &[u8], key: &[u8], value| _ = newest.visit(bucket, key, value);
+    let db = file::open_with(path, false, Duration::ZERO, visit)?;
+    let newest = newest.revision()?;
 
     log::info(
         "schema/membership.go:125",

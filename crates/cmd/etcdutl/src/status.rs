@@ -7,11 +7,10 @@ use crate::{bbolt, file};
 use cli::{Call, Exit};
 
 use api::pb::mvccpb::KeyValue;
-use bolt::{Db, View};
+use bolt::Db;
 use bytes::Bytes;
+use foldhash::HashSet;
 use prost::Message as _;
-use std::collections::HashSet;
-use std::ops::Bound;
 use std::path::Path;
 use std::time::Duration;
 
@@ -44,9 +43,16 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let format = crate::Format::from_flags(&call.parsed)?;
 
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
-    check_integrity(Path::new(&path))?;
-    let status = read(&db)?;
-    verify_checksum(Path::new(&path))?;
+    let (status, checksum) = checksum::verify_beside(Path::new(&path), || read(&db));
+
+    // bbolt's check reads the file three times. It is needed only to list the errors, or to check
+    // a stored freelist.
+    let raw = RawDb::open_locked(Path::new(&path), Duration::ZERO)?;
+    if status.is_err() || raw.newest_meta().is_some_and(|meta| meta.has_freelist()) {
+        check_integrity(&raw)?;
+    }
+    let status = status?;
+    report_checksum(Path::new(&path), checksum?)?;
 
     crate::print(
         format,
@@ -70,9 +76,9 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 /// check this.
 ///
 /// A file without a checksum is accepted, because the command is also used on `member/snap/db`.
-fn verify_checksum(path: &Path) -> Result<(), Exit> {
+fn report_checksum(path: &Path, checksum: Checksum) -> Result<(), Exit> {
     let name = path.display();
-    let problem = match checksum::verify_path(path)? {
+    let problem = match checksum {
         Checksum::Valid => return Ok(()),
         Checksum::Absent => {
             cli::advice::hint(format!(
@@ -93,9 +99,8 @@ fn verify_checksum(path: &Path) -> Result<(), Exit> {
 }
 
 /// Runs bbolt's consistency check and reports all errors together.
-fn check_integrity(path: &Path) -> Result<(), Exit> {
-    let raw = RawDb::open_locked(path, Duration::ZERO)?;
-    let errors = pages::check(&raw, None, bbolt::hex).map_err(Exit::error)?;
+fn check_integrity(raw: &RawDb) -> Result<(), Exit> {
+    let errors = pages::check(raw, None, bbolt::hex).map_err(Exit::error)?;
     if errors.is_empty() {
         return Ok(());
     }
@@ -107,49 +112,88 @@ fn check_integrity(path: &Path) -> Result<(), Exit> {
     )))
 }
 
-/// Computes the status of a database.
+/// Checks the pages of a database, and computes its status in the same pass.
 ///
 /// # Errors
 /// Fails if a page, revision or value cannot be decoded.
-pub fn read(db: &Db) -> Result<Status, Exit> {
-    db.check().map_err(|e| {
-        Exit::error(format!("snapshot file integrity check failed. 1 errors found.\n{e}"))
-    })?;
-
+fn read(db: &Db) -> Result<Status, Exit> {
     let view = db.view();
     let failed = file::db_error_at(view.path());
+    let mut names = view.buckets().map_err(failed)?.into_iter().peekable();
 
-    let mut hash = 0;
-    for name in view.buckets().map_err(failed)? {
-        hash = crc32c::crc32c_append(hash, &name);
-        for pair in view.range(&name, Bound::Unbounded, Bound::Unbounded).map_err(failed)? {
-            let (key, value) = pair.map_err(failed)?;
-            hash = crc32c::crc32c_append(hash, &key);
-            hash = crc32c::crc32c_append(hash, &value);
+    let mut hash = store::BufferedCrc::new(0);
+    let mut newest = Newest::default();
+    let mut alive: HashSet<Box<[u8]>> = HashSet::default();
+
+    let checked = db.check_with(&mut |bucket, key, value| {
+        // The names of empty buckets are hashed too.
+        while let Some(name) = names.next_if(|name| name[..] <= *bucket) {
+            hash.add(&name);
         }
-    }
+        hash.add(key);
+        hash.add(&value);
 
-    let (revision, total_key) = keys(&view)?;
-    let version = view.get(b"meta", b"storageVersion").map_err(failed)?.unwrap_or_default();
-    let version = String::from_utf8_lossy(&version).into_owned();
-    Ok(Status { hash, revision, total_key, total_size: view.size(), version })
-}
-
-/// Returns the newest revision and the number of live keys.
-fn keys(view: &View) -> Result<(i64, usize), Exit> {
-    let mut alive: HashSet<Bytes> = HashSet::new();
-    let mut revision = 0;
-    for record in records(view)? {
-        let record = record?;
-        revision = record.main;
+        let Some(record) = newest.visit(bucket, key, value) else { return };
         if record.tombstone {
-            alive.remove(&record.key);
+            alive.remove(&record.key[..]);
         } else {
             // Copy the key, because the record's bytes would keep their whole page in memory.
-            alive.insert(Bytes::copy_from_slice(&record.key));
+            alive.insert(record.key[..].into());
+        }
+    });
+    checked.map_err(|e| {
+        Exit::error(format!("snapshot file integrity check failed. 1 errors found.\n{e}"))
+    })?;
+    for name in names {
+        hash.add(&name);
+    }
+
+    let revision = newest.revision()?;
+    let version = view.get(b"meta", b"storageVersion").map_err(failed)?.unwrap_or_default();
+    let version = String::from_utf8_lossy(&version).into_owned();
+    Ok(Status {
+        hash: hash.finish(),
+        revision,
+        total_key: alive.len(),
+        total_size: view.size(),
+        version,
+    })
+}
+
+/// Finds the newest revision during a walk over a database, and checks each record.
+#[derive(Debug, Default)]
+pub struct Newest {
+    revision: i64,
+    /// The error of the first invalid record.
+    error: Option<Exit>,
+}
+
+impl Newest {
+    /// Takes the next pair of the walk. Returns it if it is a valid record.
+    pub fn visit(&mut self, bucket: &[u8], key: &[u8], value: Bytes) -> Option<Record> {
+        if bucket != KEY_BUCKET || self.error.is_some() {
+            return None;
+        }
+
+        match record(key, value) {
+            Ok(record) => {
+                self.revision = record.main;
+                Some(record)
+            }
+            Err(error) => {
+                self.error = Some(error);
+                None
+            }
         }
     }
-    Ok((revision, alive.len()))
+
+    /// Returns the newest revision, or 0 if there is no record.
+    ///
+    /// # Errors
+    /// A record was invalid.
+    pub fn revision(self) -> Result<i64, Exit> {
+        self.error.map_or(Ok(self.revision), Err)
+    }
 }
 
 /// A record of the `key` bucket.
@@ -159,27 +203,14 @@ pub struct Record {
     pub sub: i64,
     pub tombstone: bool,
     pub key: Bytes,
-    /// The record's raw key and value.
-    pub stored: (Bytes, Bytes),
-}
-
-/// Iterates over the records of the `key` bucket in revision order.
-///
-/// # Errors
-/// Fails if a page cannot be read. Each item fails if its record is invalid.
-pub fn records(view: &View) -> Result<impl Iterator<Item = Result<Record, Exit>>, Exit> {
-    let range = view
-        .range(KEY_BUCKET, Bound::Unbounded, Bound::Unbounded)
-        .map_err(file::db_error_at(view.path()))?;
-    Ok(range.map(|pair| {
-        let pair = pair.map_err(file::db_error_at(view.path()))?;
-        record(pair)
-    }))
 }
 
 /// Decodes a record. The key is `main u64 BE | '_' | sub u64 BE`, followed by `t` for a tombstone.
 /// The value is a `KeyValue`.
-fn record((stored, value): (Bytes, Bytes)) -> Result<Record, Exit> {
+///
+/// # Errors
+/// Fails if either is invalid.
+pub fn record(stored: &[u8], value: Bytes) -> Result<Record, Exit> {
     let number =
         |at: usize| stored.get(at..at + 8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes);
     let tombstone = match (stored.len(), stored.get(17)) {
@@ -190,16 +221,17 @@ fn record((stored, value): (Bytes, Bytes)) -> Result<Record, Exit> {
     let (Some(main), Some(sub), Some(tombstone), Some(b'_')) =
         (number(0), number(9), tombstone, stored.get(8))
     else {
+        let stored = Bytes::copy_from_slice(stored);
         let text = format!(
             "bucket \"key\" contains the invalid revision {stored:?}; use another snapshot"
         );
         return Err(Exit::error(text));
     };
 
-    let kv = KeyValue::decode(value.clone()).map_err(|e| {
+    let kv = KeyValue::decode(value).map_err(|e| {
         Exit::error(format!(
             "cannot unmarshal value of revision {main}.{sub}: {e}; use another snapshot"
         ))
     })?;
-    Ok(Record { main, sub, tombstone, key: kv.key, stored: (stored, value) })
+    Ok(Record { main, sub, tombstone, key: kv.key })
 }
