@@ -668,6 +668,33 @@ mod tests {
     }
 
     #[test]
+    fn large_request_starts_although_its_host_keeps_sending_small_ones() {
+        const MIB: usize = 1 << 20;
+        const LARGE: u32 = 100;
+        let mut accountant = Accountant::<u32, ()>::default();
+        accountant.measure(128 * MIB, 0, 0);
+        for connection in 0..70 {
+            accountant.enqueue(&connection, MIB, ());
+        }
+        accountant.enqueue(&LARGE, 64 * MIB, ());
+        accountant.review();
+        accountant.review();
+
+        let mut running = std::collections::VecDeque::from(accountant.take_decisions());
+        for _ in 0..500 {
+            let Some(Decision::Start((), connection, claim)) = running.pop_front() else { break };
+            if connection == LARGE {
+                return;
+            }
+
+            accountant.record(&connection, claim, Claim::default());
+            accountant.enqueue(&connection, MIB, ());
+            running.extend(accountant.take_decisions());
+        }
+        panic!("the large request has not started");
+    }
+
+    #[test]
     fn admitted_request_outlasts_a_loss_of_capacity_and_leaves_the_margin_free() {
         const MIB: usize = 1 << 20;
         let mut accountant = Accountant::<u32, ()>::default();

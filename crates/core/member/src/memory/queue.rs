@@ -1,7 +1,7 @@
-//! Orders the requests that wait for memory, so that finding the next one visits no others.
+//! Keeps the requests that wait for memory in order.
 //!
-//! Each connection competes with its first waiting request, and each host with that of its first
-//! connection. A change of one claim therefore moves one connection and one host.
+//! Each connection competes with its first waiting request, and each host with the best of those.
+//! A change of one claim therefore moves one connection and one host, however many are waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ pub struct Ticket {
     pub(super) number: u64,
 }
 
-/// The first waiting request of a connection. The order of the fields is the order within a host.
+/// The first waiting request of a connection. The order of the fields is the order within a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
     /// The size class of what the connection would have in flight, lowered by `age`.
@@ -38,14 +38,35 @@ pub(super) struct Front {
 struct Host {
     /// Bytes that all connections of the host have in flight.
     in_flight: usize,
-    candidates: BTreeSet<Candidate>,
+    /// The candidates by age and size class, which together determine the rank of the host. No
+    /// group is empty.
+    groups: BTreeMap<(u32, u32), BTreeSet<Candidate>>,
 }
 
 impl Host {
     fn first(&self, is_eligible: impl Fn(&Candidate) -> bool) -> Option<Front> {
-        let candidate = *self.candidates.iter().find(|candidate| is_eligible(candidate))?;
-        let of_host = size_class(self.in_flight + candidate.bytes).saturating_sub(candidate.age);
-        Some(Front { rank: (of_host, candidate.rank), candidate })
+        let first_of = |group: &BTreeSet<Candidate>| {
+            let candidate = *group.iter().find(|candidate| is_eligible(candidate))?;
+            let of_host =
+                size_class(self.in_flight + candidate.bytes).saturating_sub(candidate.age);
+            Some(Front { rank: (of_host, candidate.rank), candidate })
+        };
+        self.groups.values().filter_map(first_of).min()
+    }
+
+    fn insert(&mut self, candidate: Candidate) {
+        let key = (candidate.age, candidate.ticket.size_class);
+        self.groups.entry(key).or_default().insert(candidate);
+    }
+
+    fn remove(&mut self, candidate: &Candidate) {
+        let key = (candidate.age, candidate.ticket.size_class);
+        let group = self.groups.get_mut(&key).expect("a candidate is in its group");
+
+        group.remove(candidate);
+        if group.is_empty() {
+            self.groups.remove(&key);
+        }
     }
 }
 
@@ -82,11 +103,11 @@ impl Queue {
         }
 
         if let Some(old) = self.by_account.remove(&account_id) {
-            host.candidates.remove(&old);
+            host.remove(&old);
         }
         if let Some(candidate) = candidate {
             self.by_account.insert(account_id, candidate);
-            host.candidates.insert(candidate);
+            host.insert(candidate);
         }
         host.in_flight = host_in_flight;
 
