@@ -82,16 +82,25 @@ impl<T> Member<T> {
         let storage = self.raft.storage();
         let evicted = storage.first_index()..storage.first_resident_index();
 
-        // After an election, a follower that is absent or cannot sync has no match index.
-        let needs_evicted = |progress: &Progress| {
-            progress.state != ProgressState::Snapshot
-                && (evicted.contains(&progress.next)
-                    || evicted.contains(&(progress.match_index + 1)))
+        // After an election, a follower that is absent or cannot sync has no match index. One that
+        // is being probed may need any entry before `next`.
+        let needs_evicted = |progress: &Progress| match progress.state {
+            ProgressState::Probe => progress.next >= storage.first_index(),
+            ProgressState::Replicate => {
+                evicted.contains(&progress.next) || evicted.contains(&(progress.match_index + 1))
+            }
+            ProgressState::Snapshot => false,
+        };
+
+        // A running defragmentation has already taken a part of its space.
+        let copy_bytes = match self.is_defragmenting() {
+            true => 0,
+            false => self.apply.status().size_in_use.unsigned_abs(),
         };
 
         self.config.tuning.log_retention == LogRetention::ExtraSegments
             && self.leader_term.is_some()
-            && self.space.has_spare_bytes(self.apply.status().size_in_use.unsigned_abs())
+            && self.space.has_spare_bytes(copy_bytes)
             && storage.evicted_bytes_after(LogIndex(0), WAL_OVERHEAD) <= self.space.wal_free_bytes()
             && self.raft.progress().any(|(_, progress)| needs_evicted(progress))
     }
