@@ -172,10 +172,18 @@ impl<'a> Decoder<'a> {
     }
 }
 
+/// Returns by how many bytes `keys` keys, of `bytes` in all, exceed the length of usual ones.
+pub(super) fn long_key_bytes(keys: usize, bytes: usize) -> usize {
+    const USUAL_KEY_BYTES: usize = 256;
+    bytes.saturating_sub(keys * USUAL_KEY_BYTES)
+}
+
 /// What one backend commit changes in the `key` bucket.
 #[derive(Debug, Default)]
 pub struct Changes {
     added: Encoder,
+    /// The sum of [`long_key_bytes`] over the added records.
+    pub(super) long_key_bytes: usize,
     /// The revision of the compaction that deletes records in this commit, or 0.
     pub compaction: Revision,
     pub deleted: Vec<Rev>,
@@ -186,6 +194,7 @@ impl Changes {
     pub fn add(&mut self, record: &RecordInfo, kv: &KeyValue) {
         record.pack(Revision(0), &mut self.added.0);
         self.added.bytes(&kv.key);
+        self.long_key_bytes += long_key_bytes(1, kv.key.len());
         self.added.item(&Item::of_record(record, kv));
         self.added.int(kv.lease);
     }

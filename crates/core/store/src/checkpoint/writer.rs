@@ -1,7 +1,7 @@
 //! Keeps the index checkpoint up to date. All writes happen within flush jobs.
 
 use super::CheckpointOptions;
-use super::format::{Changes, END, Encoder, KEYS, Position, RECORDS};
+use super::format::{Changes, END, Encoder, KEYS, Position, RECORDS, long_key_bytes};
 use crate::index::{KeyIndex, Rev};
 use crate::restore::Derived;
 use bolt::{Allocation, YieldHook};
@@ -12,9 +12,6 @@ use std::path::PathBuf;
 /// The checkpoint is replaced when its journal exceeds 1/N of its base. A byte of the journal takes
 /// several times longer to load, so the two parts then take about equally long.
 const JOURNAL_DIVISOR: u64 = 4;
-/// The bytes of keys beyond this length do not count toward that limit. Loading them is a plain
-/// copy, which takes as long from a base.
-const USUAL_KEY_BYTES: usize = 256;
 /// Number of backend commits to wait after a failure before a new checkpoint is started. It doubles
 /// with each further failure, because a busy member commits ten times per second.
 const RETRY_COMMITS_MIN: u32 = 100;
@@ -52,6 +49,8 @@ pub struct Checkpointer {
     options: CheckpointOptions,
     journal: Option<Journal>,
     base: Option<NewBase>,
+    /// The sum of [`Changes::long_key_bytes`] since the start or the last base.
+    journaled_long_key_bytes: usize,
     retry_in: u32,
     /// The wait after the next failure.
     retry_commits: u32,
@@ -71,6 +70,7 @@ impl Checkpointer {
             options,
             journal,
             base: None,
+            journaled_long_key_bytes: 0,
             retry_in: 0,
             retry_commits: RETRY_COMMITS_MIN,
         }
@@ -91,8 +91,12 @@ impl Checkpointer {
         let is_due = match &self.journal {
             Some(journal) => {
                 let journal_bytes = journal.end.offset - journal.base_bytes;
-                let long_key_bytes = keys.key_bytes().saturating_sub(keys.len() * USUAL_KEY_BYTES);
-                let limit = journal.base_bytes / JOURNAL_DIVISOR + long_key_bytes as u64;
+
+                // Long keys load no faster from a base, which saves space only if they repeat.
+                let in_index = long_key_bytes(keys.len(), keys.key_bytes());
+                let exempt_bytes = self.journaled_long_key_bytes.min(in_index) as u64;
+
+                let limit = journal.base_bytes / JOURNAL_DIVISOR + exempt_bytes;
                 journal_bytes > limit.max(self.options.slice_bytes as u64)
             }
             None => db_bytes >= self.options.min_db_bytes,
@@ -105,6 +109,7 @@ impl Checkpointer {
         assert!(self.base.is_none(), "another checkpoint is being written");
         assert!(freelist.is_complete, "a checkpoint starts with the complete freelist");
 
+        self.journaled_long_key_bytes = 0;
         self.write_or_discard(|this| {
             let file = this.disk.open(&this.temporary_path(), OpenOptions::create())?;
             file.set_len(0)?;
@@ -123,6 +128,7 @@ impl Checkpointer {
             return;
         }
 
+        self.journaled_long_key_bytes += changes.long_key_bytes;
         let frame = changes.frame(pages);
         self.write_or_discard(|this| {
             let Some(Journal { file, end, .. }) = &mut this.journal else { return Ok(()) };
