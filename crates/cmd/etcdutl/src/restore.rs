@@ -96,7 +96,10 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     plan.execute(|db_path| match copy(&plan, &source, size, db_path) {
         Ok(Checksum::Mismatch(error)) => Err(Exit::error(error)),
         Ok(_) => Ok(()),
-        Err(e) => Err(plan.io_error(&e)),
+        Err(e) => {
+            let (from, to) = (plan.source.display(), db_path.display());
+            Err(Exit::error(format!("copy {from} to {to}: {}", gocompat::format_os_error(&e))))
+        }
     })?;
     warn_of_ignored_wal(&plan.source);
 
