@@ -17,12 +17,17 @@ pub struct Object {
 }
 
 impl Object {
+    /// Begins a field, and returns the text to which its value must be appended.
+    fn field(&mut self, name: &str) -> &mut String {
+        self.text.push(if self.text.is_empty() { '{' } else { ',' });
+        self.text += &gocompat::json_string(name);
+        self.text.push(':');
+        &mut self.text
+    }
+
     /// Adds a field whose value is already JSON-encoded.
     pub fn raw(mut self, name: &str, json: &str) -> Object {
-        if !self.text.is_empty() {
-            self.text.push(',');
-        }
-        self.text += &format!("{}:{json}", gocompat::json_string(name));
+        self.field(name).push_str(json);
         self
     }
 
@@ -53,8 +58,12 @@ impl Object {
         if bytes.is_empty() { self } else { self.raw(name, &base64(bytes)) }
     }
 
-    fn opt_list(self, name: &str, items: Vec<String>) -> Object {
-        if items.is_empty() { self } else { self.raw(name, &list(items)) }
+    fn opt_list(mut self, name: &str, items: impl IntoIterator<Item = String>) -> Object {
+        let mut items = items.into_iter().peekable();
+        if items.peek().is_some() {
+            append_list(self.field(name), items);
+        }
+        self
     }
 
     fn opt_object(self, name: &str, object: Option<Object>) -> Object {
@@ -66,7 +75,7 @@ impl Object {
 
     /// Returns the encoded object.
     pub fn finish(self) -> String {
-        format!("{{{}}}", self.text)
+        if self.text.is_empty() { "{}".to_owned() } else { self.text + "}" }
     }
 
     fn then(self, more: impl FnOnce(Object) -> Object) -> Object {
@@ -75,7 +84,20 @@ impl Object {
 }
 
 fn list(items: Vec<String>) -> String {
-    format!("[{}]", items.join(","))
+    let mut text = String::new();
+    append_list(&mut text, items.into_iter());
+    text
+}
+
+fn append_list(text: &mut String, items: impl Iterator<Item = String>) {
+    text.push('[');
+    for (position, item) in items.enumerate() {
+        if position > 0 {
+            text.push(',');
+        }
+        text.push_str(&item);
+    }
+    text.push(']');
 }
 
 /// Encodes bytes as a JSON string in padded standard base64.
@@ -147,9 +169,7 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
                     .opt_number("alarm", a.alarm)
                     .finish()
             };
-            object
-                .then(with_header(&r.header))
-                .opt_list("alarms", r.alarms.iter().map(alarm).collect())
+            object.then(with_header(&r.header)).opt_list("alarms", r.alarms.iter().map(alarm))
         }
 
         Output::AuthChange(_, header) => object.then(with_header(&header)),
@@ -163,7 +183,7 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
         Output::Users(r) => object.then(with_header(&r.header)).opt_list("users", texts(&r.users)),
         Output::Roles(r) => object.then(with_header(&r.header)).opt_list("roles", texts(&r.roles)),
         Output::Role(_, r) => {
-            let perms = r.perm.iter().map(|perm| permission(perm).finish()).collect();
+            let perms = r.perm.iter().map(|perm| permission(perm).finish());
             object.then(with_header(&r.header)).opt_list("perm", perms)
         }
 
@@ -209,8 +229,8 @@ fn kv(kv: &KeyValue) -> Object {
         .opt_number("lease", kv.lease)
 }
 
-fn kvs(kvs: &[KeyValue]) -> Vec<String> {
-    kvs.iter().map(|pair| kv(pair).finish()).collect()
+fn kvs(kvs: &[KeyValue]) -> impl Iterator<Item = String> {
+    kvs.iter().map(|pair| kv(pair).finish())
 }
 
 fn range(r: &pb::RangeResponse) -> Object {
@@ -250,7 +270,7 @@ fn txn(r: &pb::TxnResponse) -> Object {
         Object::default().raw("Response", &inner.finish()).finish()
     });
 
-    object.opt_list("responses", responses.collect())
+    object.opt_list("responses", responses)
 }
 
 fn watch(r: &pb::WatchResponse) -> Object {
@@ -356,7 +376,7 @@ fn status(s: &pb::StatusResponse) -> Object {
         .opt_number("raftIndex", s.raft_index)
         .opt_number("raftTerm", s.raft_term)
         .opt_number("raftAppliedIndex", s.raft_applied_index)
-        .opt_list("errors", s.errors.iter().map(|e| gocompat::json_string(e)).collect())
+        .opt_list("errors", s.errors.iter().map(|e| gocompat::json_string(e)))
         .opt_number("dbSizeInUse", s.db_size_in_use)
         .opt_bool("isLearner", s.is_learner)
         .opt_text("storageVersion", &s.storage_version)
