@@ -110,7 +110,7 @@ pub fn open(path: &Path, read_only: bool, timeout: Duration) -> Result<Db, Exit>
     open_with(path, read_only, timeout, &mut |_, _, _| ())
 }
 
-/// Like [`open`]. Unless `read_only` is set, that reads all pages, whose pairs it passes to `visit`.
+/// Like [`open`]. Unless `read_only` is set, that reads all pairs, and passes them to `visit`.
 ///
 /// # Errors
 /// As [`open`].

@@ -97,7 +97,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         Ok(Checksum::Mismatch(error)) => Err(Exit::error(error)),
         Ok(_) => Ok(()),
         Err(e) => {
-            let (from, to) = (plan.source.display(), db_path.display());
+            let from = plan.source.display();
+            let to = db_path.display();
             Err(Exit::error(format!("copy {from} to {to}: {}", gocompat::format_os_error(&e))))
         }
     })?;

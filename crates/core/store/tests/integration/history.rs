@@ -13,8 +13,11 @@ fn read_all(
     from: Revision,
     step: usize,
 ) -> (Vec<Event>, usize) {
-    let (key, end) = (Bytes::from(range.0.to_owned()), Bytes::from(range.1.to_owned()));
-    let (mut events, mut reads, mut next) = (Vec::new(), 0, from);
+    let key = Bytes::from(range.0.to_owned());
+    let end = Bytes::from(range.1.to_owned());
+    let mut events = Vec::new();
+    let mut reads = 0;
+    let mut next = from;
 
     while next <= applied.revision() {
         let mut visit = |event| {
@@ -66,11 +69,11 @@ proptest! {
                         while !world.compaction_step(1000) {}
                     }
                 }
-                3..20 => drop(world.delete(key)),
-                20..25 => drop(world.txn(vec![delete(key, "3")])),
-                25..35 => drop(world.txn(vec![nested(delete(key, "")), nested(put(key, "again"))])),
-                35..50 => drop(world.txn(vec![put("9", "a"), put(key, "b")])),
-                _ => drop(world.put(key, vec![action; 100])),
+                3..20 => _ = world.delete(key).unwrap(),
+                20..25 => _ = world.txn(vec![delete(key, "3")]).unwrap(),
+                25..35 => _ = world.txn(vec![nested(delete(key, "")), nested(put(key, "again"))]).unwrap(),
+                35..50 => _ = world.txn(vec![put("9", "a"), put(key, "b")]).unwrap(),
+                _ => _ = world.put(key, vec![action; 100]).unwrap(),
             }
         }
 
