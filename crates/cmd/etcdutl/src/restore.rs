@@ -221,12 +221,16 @@ impl RestorePlan {
     ) -> Result<(), Exit> {
         // Creating `member` fails if it exists, so the cleanup removes only this restore's files.
         let member_dir = self.data_dir.join("member");
+        let had_data_dir = self.data_dir.exists();
         private_dir().recursive(true).create(&self.data_dir).map_err(|e| self.io_error(&e))?;
         private_dir().create(&member_dir).map_err(|e| self.io_error(&e))?;
 
         let written = self.write_member(write_database);
         if written.is_err() {
             let _ = std::fs::remove_dir_all(&member_dir);
+            if !had_data_dir {
+                let _ = std::fs::remove_dir(&self.data_dir);
+            }
         }
         let newest = written?;
         crate::verify::directory(&self.data_dir, Some(&self.wal_dir))?;
