@@ -257,7 +257,9 @@ async fn range_snapshot_and_keepalive_streams_end_when_access_is_revoked() {
 async fn a_follower_that_catches_up_by_snapshot_refuses_revoked_tokens() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("revoked-snapshot");
-    let flags = [CHEAP_HASHES, "--snapshot-count=20", "--snapshot-catchup-entries=5"];
+    // The leader's window follows its memory, and this limit gives the smallest.
+    let memory = "--memory-limit=128MiB";
+    let flags = [CHEAP_HASHES, memory, "--snapshot-count=20", "--snapshot-catchup-entries=5"];
     let cluster = TestCluster::bootstrap(
         &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
         dir.path(),
