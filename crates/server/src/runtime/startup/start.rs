@@ -918,7 +918,7 @@ fn tuning(config: &Config) -> Tuning {
     }
 }
 
-/// Returns how far a follower may fall behind. An operator who has changed a limit keeps it.
+/// Returns how far a follower may fall behind. Fewer entries or a changed `--max-wals` limit it.
 fn log_retention(config: &Config) -> LogRetention {
     let defaults = Config::default();
 
