@@ -14,8 +14,12 @@ fn start(log_retention: LogRetention) -> Cluster {
 }
 
 fn start_with_max_wals(log_retention: LogRetention, max_wals: usize) -> Cluster {
+    start_with_limits(log_retention, max_wals, CATCHUP_ENTRIES)
+}
+
+fn start_with_limits(log_retention: LogRetention, max_wals: usize, entries: u64) -> Cluster {
     let tuning = Tuning { log_retention, ..Tuning::default() };
-    let mut cluster = Cluster::with_tuning(tuning, CATCHUP_ENTRIES, &[]);
+    let mut cluster = Cluster::with_tuning(tuning, entries, &[]);
     cluster.max_wals = max_wals;
     for id in 1..=3 {
         cluster.add(id, &[1, 2, 3]);
@@ -138,6 +142,21 @@ fn leader_that_has_handed_over_with_a_hung_disk_gets_entries() {
 }
 
 #[test]
+fn new_leader_retains_the_log_before_the_entry_that_it_probes_with() {
+    let mut cluster = start_with_limits(LogRetention::ExtraSegments, MAX_WALS, 1000);
+    write(&mut cluster, 1, 600);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 700);
+    move_leader(&mut cluster, 1, 2);
+
+    // The entries that member 3 needs are evicted while the new leader's first one is in memory.
+    write(&mut cluster, 2, 900);
+    purge(&mut cluster);
+
+    assert_eq!(catch_up(&mut cluster), 0);
+}
+
+#[test]
 fn raised_number_of_segments_serves_a_longer_absence() {
     let mut cluster = start_with_max_wals(LogRetention::ExistingSegments, 50);
     cluster.isolated.insert(3);
@@ -162,6 +181,27 @@ fn segments_are_not_kept_in_the_space_that_a_defragmentation_needs() {
     purge(&mut cluster);
 
     assert!(cluster.wal_segments(1).len() < retained / 2, "{retained}");
+}
+
+#[test]
+fn segments_are_kept_while_a_defragmentation_uses_its_space() {
+    let mut cluster = start(LogRetention::ExtraSegments);
+    write(&mut cluster, 1, 9000);
+    cluster.isolated.insert(3);
+    write(&mut cluster, 1, 2000);
+    purge(&mut cluster);
+
+    // Less than the database's 3.7 MB is free, as if a part of the copy had been written.
+    cluster.submit(1, Request::Defragment(pb::DefragmentRequest {}));
+    cluster.node(1).disk.inject(disk::Fault::Full(3_400_000));
+    for _ in 0..2 * CATCHUP_ENTRIES {
+        cluster.put(1, "k");
+    }
+    cluster.advance(PURGE_INTERVAL_MS);
+    assert!(cluster.node(1).member.is_defragmenting());
+    cluster.node(1).disk.inject(disk::Fault::Heal);
+
+    assert_eq!(catch_up(&mut cluster), 0);
 }
 
 #[test]
