@@ -31,6 +31,12 @@ pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String,
         ("Clients can read; without /metrics, writes were not checked.".into(), Some(Warning))
     } else if failing.is_empty() {
         ("Clients can read and write.".into(), None)
+    } else if diagnostics.current().all(|m| m.has_served_read() && !fails_requests(m)) {
+        // A member with a hung disk serves until it is too far ahead of that disk.
+        (
+            format!("Clients can read and write, but writes through {failing} may hang."),
+            Some(Warning),
+        )
     } else {
         (format!("Clients can read and write, but not through {failing}."), Some(Warning))
     }

@@ -1870,9 +1870,10 @@ mod tests {
     #[test]
     fn first_sentence_says_whether_clients_can_read_and_write() {
         type InjectFault = fn(&mut Diagnostics);
-        let table: [(&str, InjectFault); 8] = [
+        let table: [(&str, InjectFault); 9] = [
             ("can read and write.", |_| {}),
-            ("but not through m2.", |d| export(d, 0, &stalled(2, "wal"))),
+            ("but writes through m2 may hang.", |d| export(d, 0, &stalled(2, "wal"))),
+            ("but not through m2.", |d| d.members[1].probe = Some(Err("timed out".into()))),
             ("can read, but cannot write", |d| {
                 let stalls = [2, 3].map(|id| stalled(id, "wal")).concat();
                 export(d, 0, &(stalls + "oxetcd_server_stalled{cause=\"quorum\"} 1"));
