@@ -92,7 +92,7 @@ pub(super) fn limiter() -> Limiter {
     ];
 
     let mut limiter = Limiter::default();
-    limiter.set_rules(rules.into());
+    limiter.set_rules(rules);
     limiter
 }
 

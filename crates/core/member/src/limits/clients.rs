@@ -1,6 +1,7 @@
 //! What each client uses at this member: rates, watchers and leases.
 
 use super::demand::Demand;
+use super::rule_index::Rules;
 use super::rules::{Resource, Rule};
 use crate::access::{Origin, Requester};
 use std::collections::BTreeMap;
@@ -55,9 +56,9 @@ pub(super) struct Account {
 
 impl Clients {
     /// Switches to new `rules`. Only the rates of those that have changed start at zero.
-    pub fn on_reload(&mut self, old_rules: &[Rule], rules: &[Rule]) {
+    pub fn on_reload(&mut self, old_rules: &[Rule], rules: &Rules) {
         let mut old_accounts = std::mem::take(&mut self.accounts);
-        for rule in rules {
+        for rule in rules.iter() {
             let old_position = old_rules.iter().position(|old| old == rule);
             let kept = old_position.map(|position| std::mem::take(&mut old_accounts[position]));
             self.accounts.push(kept.unwrap_or_default());
@@ -81,13 +82,12 @@ impl Clients {
     /// Calls `change` with the account of `requester` under each rule that applies to it.
     fn update(
         &mut self,
-        rules: &[Rule],
+        rules: &Rules,
         requester: Requester<'_>,
         change: impl Fn(&Rule, &mut Account),
     ) {
-        for (rule, accounts) in rules.iter().zip(&mut self.accounts) {
-            let Some(name) = rule.client_of(requester) else { continue };
-
+        for (position, rule, name) in rules.for_client(requester) {
+            let accounts = &mut self.accounts[position];
             match accounts.get_mut(name) {
                 Some(account) => change(rule, account),
                 None => change(rule, accounts.entry(name.to_owned()).or_default()),
@@ -99,7 +99,7 @@ impl Clients {
     pub fn charge_rates(
         &mut self,
         now_ms: u64,
-        rules: &[Rule],
+        rules: &Rules,
         requester: Requester<'_>,
         demand: &Demand,
     ) {
@@ -119,7 +119,7 @@ impl Clients {
     /// Counts one more watcher or lease, and returns the value to release it with.
     pub fn acquire(
         &mut self,
-        rules: &[Rule],
+        rules: &Rules,
         requester: Requester<'_>,
         resource: Resource,
     ) -> Arc<Holder> {
@@ -133,7 +133,7 @@ impl Clients {
     }
 
     /// Undoes one [`Clients::acquire`].
-    pub fn release(&mut self, rules: &[Rule], holder: Arc<Holder>, resource: Resource) {
+    pub fn release(&mut self, rules: &Rules, holder: Arc<Holder>, resource: Resource) {
         self.update(rules, holder.requester(), |_, account| *account.held(resource) -= 1);
 
         let key = (holder, resource);

@@ -1,6 +1,7 @@
 //! What a request would use, and which requests always pass.
 
-use super::rules::{Resource, Rule, Scope};
+use super::rule_index::Rules;
+use super::rules::{Resource, Scope};
 use super::scan::{Scan, Visit};
 use crate::{Principal, Request};
 use api::pb::etcdserverpb as pb;
@@ -89,7 +90,7 @@ impl Demand {
 
     /// Returns the demand of `request` under `rules`, or `None` if the request always passes.
     pub fn of(
-        rules: &[Rule],
+        rules: &Rules,
         principal: &Principal,
         request: &Request,
         applied: &Applied,
@@ -183,7 +184,7 @@ impl Demand {
 
 /// Adds up what one request would store and scan.
 struct Estimator<'a> {
-    rules: &'a [Rule],
+    rules: &'a Rules,
     applied: &'a Applied,
     auth_info: AuthInfo,
 }
@@ -203,9 +204,10 @@ impl Estimator<'_> {
         demand.write_bytes += bytes;
         demand.keys.push(put.key.clone());
 
-        for (position, rule) in self.rules.iter().enumerate() {
+        let rules = self.rules.for_key(&put.key);
+        for (position, rule) in rules.iter().enumerate() {
             let Some(scope) = rule.scope_of(&put.key) else { continue };
-            let is_counted = self.rules[..position].iter().any(|earlier| earlier.governs(&scope));
+            let is_counted = rules[..position].iter().any(|earlier| earlier.governs(&scope));
             if is_counted {
                 continue;
             }

@@ -17,12 +17,14 @@ mod clients;
 mod demand;
 mod excess;
 mod report;
+mod rule_index;
 mod rules;
 mod scan;
 
 pub use demand::Demand;
 pub use excess::{Refusal, is_refusal};
 pub use report::Survey;
+pub use rule_index::Rules;
 pub use rules::{ANONYMOUS, NameKind, Resource, Rule, Selector, WILDCARD};
 
 use crate::Response;
@@ -43,7 +45,7 @@ const INDEX_ENTRY_BYTES: u64 = 256;
 /// Decides which requests are within the limits.
 #[derive(Debug, Default)]
 pub struct Limiter {
-    rules: Arc<[Rule]>,
+    rules: Arc<Rules>,
     /// The scopes that have writes in flight.
     reservations: BTreeMap<Scope, Reservation>,
     clients: Clients,
@@ -86,12 +88,13 @@ impl Permit {
 
 impl Limiter {
     /// Returns the rules in force.
-    pub fn rules(&self) -> &Arc<[Rule]> {
+    pub fn rules(&self) -> &Arc<Rules> {
         &self.rules
     }
 
     /// Replaces the rules. Existing watchers, leases and permits remain valid.
-    pub fn set_rules(&mut self, rules: Arc<[Rule]>) {
+    pub fn set_rules(&mut self, rules: Vec<Rule>) {
+        let rules = Arc::new(Rules::new(rules));
         self.clients.on_reload(&self.rules, &rules);
         self.excesses.on_reload(&self.rules, &rules);
         self.rules = rules;
@@ -171,8 +174,7 @@ impl Limiter {
     ) -> Result<(), Refusal> {
         let unused = Account::default();
 
-        for (position, rule) in self.rules.iter().enumerate() {
-            let Some(name) = rule.client_of(requester) else { continue };
+        for (position, rule, name) in self.rules.for_client(requester) {
             let account = self.clients.accounts(position).get(name).unwrap_or(&unused);
 
             for &(resource, max) in &rule.maximums {
@@ -214,7 +216,8 @@ impl Limiter {
                 _ => charged_bytes(stored, pending) > max,
             };
 
-            let rules = self.rules.iter().filter(|rule| rule.governs(scope));
+            let rules =
+                self.rules.for_key(&scope.name).into_iter().filter(|rule| rule.governs(scope));
             let limits = rules.flat_map(|rule| rule.maximums.iter().map(move |max| (rule, *max)));
             for (rule, (resource, max)) in limits {
                 if is_over(resource, max) {

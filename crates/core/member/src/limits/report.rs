@@ -2,6 +2,7 @@
 
 use super::demand::Addition;
 use super::excess::Excesses;
+use super::rule_index::Rules;
 use super::rules::{Resource, Rule, Selector};
 use super::{Limiter, charged_bytes};
 use api::pb::oxetcdpb::LimitUsage;
@@ -15,7 +16,7 @@ use store::{Applied, StoredSize, YieldHook};
 /// the key index.
 #[derive(Debug)]
 pub struct Survey {
-    rules: Arc<[Rule]>,
+    rules: Arc<Rules>,
     excesses: Excesses,
     /// The name and the use of each client, by the rule's position and the resource.
     clients: BTreeMap<(usize, Resource), Vec<(String, u64)>>,

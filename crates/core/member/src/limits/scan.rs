@@ -1,7 +1,8 @@
 //! The keys that a request compares, reads or deletes, while other requests wait for its thread.
 
 use super::demand::Addition;
-use super::rules::{Rule, Scope};
+use super::rule_index::Rules;
+use super::rules::Scope;
 use api::pb::etcdserverpb as pb;
 use pb::compare::CompareTarget;
 use pb::request_op::Request as Op;
@@ -79,7 +80,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    pub fn new(visits: &[Visit<'_>], rules: &[Rule], user: &AuthInfo, applied: &Applied) -> Scan {
+    pub fn new(visits: &[Visit<'_>], rules: &Rules, user: &AuthInfo, applied: &Applied) -> Scan {
         let mut scan =
             Scan { passes: max_overlap(visits), keys: visits.len() as u64, ..Scan::default() };
 
@@ -91,9 +92,14 @@ impl Scan {
 
             scan.keys += visit.stored_keys(applied);
             scan.ranges += u64::from(!visit.range_end.is_empty());
-            scan.scopes.extend(
-                rules.iter().filter_map(|rule| rule.first_scope_in(visit.key, visit.range_end)),
-            );
+
+            let candidates = match visit.range_end {
+                [] => rules.for_key(visit.key),
+                _ => rules.iter().collect(),
+            };
+            for rule in candidates {
+                scan.scopes.extend(rule.first_scope_in(visit.key, visit.range_end));
+            }
         }
         scan
     }

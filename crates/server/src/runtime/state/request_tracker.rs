@@ -8,7 +8,7 @@ use api::pb::etcdserverpb as pb;
 use grpc::Caller;
 use member::access::{self, Requester};
 use member::audit::Record;
-use member::limits::{Demand, Permit, Refusal, Rule};
+use member::limits::{Demand, Permit, Refusal, Rules};
 use member::{Outcome, Principal};
 use pb::watch_request::RequestUnion;
 use std::collections::{BTreeMap, VecDeque};
@@ -65,7 +65,7 @@ impl Tracker {
     pub fn check_limits(
         &mut self,
         requester: Requester<'_>,
-        demand: impl Fn(&[Rule], &store::Applied) -> Option<Demand>,
+        demand: impl Fn(&Rules, &store::Applied) -> Option<Demand>,
     ) -> Result<(), Refusal> {
         let Some(limits) = &self.tracking.tenant_limits else { return Ok(()) };
 

@@ -10,7 +10,7 @@ use api::pb::oxetcdpb::{LimitUsage, LimitsResponse};
 use arc_swap::ArcSwap;
 use member::Fatal;
 use member::access::Requester;
-use member::limits::{Demand, Limiter, NameKind, Permit, Refusal, Resource, Rule, Selector};
+use member::limits::{Demand, Limiter, NameKind, Permit, Refusal, Resource, Rule, Rules, Selector};
 use metrics::{LimitStats, LimitsStats};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -33,7 +33,7 @@ const MEASURE_PAUSE_FACTOR: u32 = 100;
 pub struct TenantLimits {
     pub limiter: Mutex<Limiter>,
     /// The limiter's rules, with which a request is inspected before the lock is taken.
-    rules: ArcSwap<Arc<[Rule]>>,
+    rules: ArcSwap<Rules>,
     path: PathBuf,
     /// Why the current file is not in force.
     file_error: Mutex<Option<Error>>,
@@ -93,8 +93,8 @@ impl TenantLimits {
         }
 
         let mut limiter = self.limiter.lock();
-        limiter.set_rules(rules.into());
-        self.rules.store(Arc::new(limiter.rules().clone()));
+        limiter.set_rules(rules);
+        self.rules.store(limiter.rules().clone());
         drop(limiter);
 
         tracing::info!(path = %self.path.display(), enforced, observed, "loaded limits");
@@ -108,7 +108,7 @@ impl TenantLimits {
         &self,
         state: &AppliedState,
         requester: Requester<'_>,
-        inspect: impl Fn(&[Rule], &Applied) -> Option<Demand>,
+        inspect: impl Fn(&Rules, &Applied) -> Option<Demand>,
     ) -> Result<Option<Permit>, Refusal> {
         let rules = self.rules.load();
         let inspected = state.load();
@@ -118,7 +118,7 @@ impl TenantLimits {
         // Load the state again under the lock, so that it includes every write that was released.
         let mut limiter = self.limiter.lock();
         let applied = state.load();
-        if !Arc::ptr_eq(&**rules, limiter.rules()) || applied.index() != inspected.index() {
+        if !Arc::ptr_eq(&rules, limiter.rules()) || applied.index() != inspected.index() {
             demand = inspect(limiter.rules(), &applied).unwrap_or_default();
         }
 

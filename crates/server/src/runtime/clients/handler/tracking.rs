@@ -5,7 +5,7 @@ use crate::runtime::state::request_tracker::{Tracker, requester};
 use crate::runtime::state::responder::Responder;
 use grpc::Caller;
 use member::audit::{Category, Record};
-use member::limits::{Demand, Refusal, Rule};
+use member::limits::{Demand, Refusal, Rules};
 use member::{Principal, Request};
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl Handler {
             responder.set_user(requester.queue_id());
 
             let max_txn_ops = self.shared.limits.max_txn_ops;
-            let demand = |rules: &[Rule], applied: &store::Applied| {
+            let demand = |rules: &Rules, applied: &store::Applied| {
                 let demand = Demand::of(rules, &principal, &request, applied, max_txn_ops)?;
                 Some(if caller.is_release() { demand.for_release() } else { demand })
             };
