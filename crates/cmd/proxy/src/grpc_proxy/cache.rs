@@ -15,7 +15,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 /// Maximum number of cached responses (etcd `cache.DefaultMaxEntries`).
@@ -28,7 +28,7 @@ const WRITES_MAX: usize = 4096;
 /// Maximum size in bytes of the keys of a remembered write. A larger write is assumed to have raced
 /// with every read in flight.
 const WRITE_BYTES_MAX: usize = 4 << 10;
-/// Maximum number of ranges that one write invalidates, because each needs a scan of the cache.
+/// Maximum number of ranges that one write invalidates, because each visits the cached ranges.
 const RANGES_MAX: usize = 8;
 
 /// An LRU cache of range responses.
@@ -44,6 +44,10 @@ struct State {
     /// Cache keys by the logical time of their last use. The first entry is the least recently used
     /// and is evicted next.
     lru: BTreeMap<u64, Key>,
+    /// The entries that a write can invalidate, each with the first key that it has read. Those of a
+    /// single key are found by that key, and only the others are compared with every write.
+    points: BTreeSet<(Bytes, Key)>,
+    ranges: BTreeSet<(Bytes, Key)>,
     clock: u64,
     bytes: usize,
     compacted: i64,
@@ -68,8 +72,6 @@ type Key = Arc<Vec<u8>>;
 #[derive(Debug)]
 struct Entry {
     range: (Bytes, Bytes),
-    /// Whether the read specified a revision, in which case writes do not invalidate it.
-    has_fixed_revision: bool,
     response: pb::RangeResponse,
     bytes: usize,
     last_used: u64,
@@ -126,16 +128,8 @@ impl Cache {
     pub fn invalidate(&self, key: &Bytes, end: &Bytes) {
         let mut state = self.state.lock();
 
-        let is_stale =
-            |entry: &Entry| !entry.has_fixed_revision && overlap(&entry.range, (key, end));
-        let stale_keys: Vec<Key> = state
-            .entries
-            .iter()
-            .filter(|(_, entry)| is_stale(entry))
-            .map(|(key, _)| key.clone())
-            .collect();
-        for stale_key in &stale_keys {
-            state.remove(stale_key);
+        for stale_key in state.overlapping(key, end) {
+            state.remove(&stale_key);
         }
 
         // Only the reads that are in flight need to know about this write.
@@ -225,7 +219,7 @@ impl InflightRead<'_> {
             }
         }
 
-        state.insert(key(request), range, is_fixed, response.clone());
+        state.insert(key(request), range, is_fixed, response);
     }
 }
 
@@ -248,6 +242,21 @@ impl Drop for InflightRead<'_> {
 }
 
 impl State {
+    /// Returns the entries that a write to the range from `key` to `end` invalidates.
+    fn overlapping(&self, key: &Bytes, end: &Bytes) -> Vec<Key> {
+        let begins_in_time = |(first, _): &&(Bytes, Key)| begins_before_end(first, key, end);
+
+        let points = self.points.range((key.clone(), Key::default())..).take_while(begins_in_time);
+        let ranges = self.ranges.iter().take_while(begins_in_time);
+        let ranges = ranges.filter(|(_, entry)| overlap(&self.entries[entry].range, (key, end)));
+        points.chain(ranges).map(|(_, entry)| entry.clone()).collect()
+    }
+
+    /// Returns the set to which an entry with this range end belongs.
+    fn index_for(&mut self, end: &Bytes) -> &mut BTreeSet<(Bytes, Key)> {
+        if end.is_empty() { &mut self.points } else { &mut self.ranges }
+    }
+
     fn touch(&mut self, key: &Key) -> Option<pb::RangeResponse> {
         let entry = self.entries.get_mut(key)?;
         let response = entry.response.clone();
@@ -265,7 +274,7 @@ impl State {
         key: Key,
         range: (Bytes, Bytes),
         has_fixed_revision: bool,
-        response: pb::RangeResponse,
+        response: &pb::RangeResponse,
     ) {
         let bytes = response.encoded_len() + key.len();
         if bytes > BYTES_MAX / 8 {
@@ -277,10 +286,12 @@ impl State {
         self.clock += 1;
         self.bytes += bytes;
         self.lru.insert(self.clock, key.clone());
-        self.entries.insert(
-            key,
-            Entry { range, has_fixed_revision, response, bytes, last_used: self.clock },
-        );
+        if !has_fixed_revision {
+            let (first, end) = &range;
+            self.index_for(end).insert((first.clone(), key.clone()));
+        }
+        let entry = Entry { range, response: response.clone(), bytes, last_used: self.clock };
+        self.entries.insert(key, entry);
 
         while self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
             let Some((_, oldest)) = self.lru.pop_first() else { return };
@@ -292,6 +303,9 @@ impl State {
         if let Some(entry) = self.entries.remove(key) {
             self.bytes -= entry.bytes;
             self.lru.remove(&entry.last_used);
+
+            let (first, end) = entry.range;
+            self.index_for(&end).remove(&(first, key.clone()));
         }
     }
 }
