@@ -64,21 +64,6 @@ pub struct Change {
     pub events: Arc<[Event]>,
 }
 
-impl Change {
-    /// Groups events, which must be in revision order, into one `Change` per revision.
-    pub fn group_by_revision(events: &[Event], yield_hook: bolt::YieldHook<'_>) -> Vec<Change> {
-        let revisions = events
-            .chunk_by(|a, b| a.kv().mod_revision == b.kv().mod_revision)
-            .inspect(|_| yield_hook(0));
-        revisions
-            .map(|events| Change {
-                revision: Revision(events[0].kv().mod_revision),
-                events: events.into(),
-            })
-            .collect()
-    }
-}
-
 /// Callback that receives events one at a time.
 pub type EventVisitor<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
 
@@ -135,7 +120,12 @@ pub trait History: Send + Sync {
             Ok(())
         })?;
 
-        Ok(Change::group_by_revision(&events, &|_| ()))
+        let revisions = events.chunk_by(|a, b| a.kv().mod_revision == b.kv().mod_revision);
+        let change = |events: &[Event]| Change {
+            revision: Revision(events[0].kv().mod_revision),
+            events: events.into(),
+        };
+        Ok(revisions.map(change).collect())
     }
     /// Returns the key's value as of `revision`, or `None` if the key did not exist or the revision
     /// is compacted.

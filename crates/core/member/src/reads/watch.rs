@@ -140,7 +140,7 @@ pub enum Input<P> {
     BacklogLimit(Option<usize>),
     /// The bytes of new events that one stream may hold; see [`Hub::set_live_outbox_bytes`].
     OutboxLimit(usize),
-    /// Sends the progress notifications that are due. This visits every stream.
+    /// Sends the progress notifications that are due.
     Tick,
 }
 

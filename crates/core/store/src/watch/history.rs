@@ -2,9 +2,10 @@
 
 use super::burst::Encoder;
 use super::hub::WatcherId;
+use super::past_events::PastEvents;
 use super::stream::WatchFilter;
 use super::{BYTES_PER_READ, Events, REVISIONS_PER_READ, StreamId};
-use crate::{Change, Error, Event, History, Prev, YieldHook};
+use crate::{Error, Event, History, Prev, YieldHook};
 use api::Revision;
 use prost::Message as _;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ pub struct HistoryResult {
     pub(super) watchers: Vec<WatcherId>,
     /// All changes that were read, from which the hub selects events for watchers with other
     /// filters or start revisions. Empty if every watcher needs exactly `events`.
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: PastEvents,
     /// An upper bound of the size of the keys and values in `changes`, in bytes.
     pub(super) changes_bytes: usize,
     /// The events that match `filter`, already encoded as protobuf to keep that work off the hub
@@ -156,8 +157,8 @@ impl HistoryJob {
             .then(|| Box::new(HistoryJob { measured_bytes: batch.revision_bytes, ..self.clone() }));
         Ok(HistoryResult {
             watchers: self.watchers,
-            changes: Change::group_by_revision(&batch.unfiltered, yield_hook),
             changes_bytes: batch.bytes(),
+            changes: PastEvents::new(batch.unfiltered, yield_hook),
             events: batch.matching.finish(),
             filter: self.filter,
             covered,

@@ -104,7 +104,7 @@ pub struct Counts {
     pub slow: usize,
     /// Total number of events sent.
     pub events: u64,
-    /// Total number of index nodes visited while matching events to watchers.
+    /// Total number of index nodes visited to match events to watchers, and of streams by ticks.
     pub visits: u64,
 }
 
@@ -183,6 +183,10 @@ pub struct Hub {
     /// The watchers that have requested `prev_kv`.
     prev_index: Index,
     unsynced: Unsynced,
+    /// The streams by the end of their progress interval, in milliseconds.
+    timers: BTreeSet<(u64, StreamId)>,
+    /// The streams that [need every tick](Stream::needs_ticks). The others cost a tick nothing.
+    ticking: BTreeSet<StreamId>,
     /// See [`Hub::set_live_outbox_bytes`].
     live_outbox_bytes: usize,
     reading: bool,
@@ -208,6 +212,8 @@ impl Hub {
             index: Index::default(),
             prev_index: Index::default(),
             unsynced: Unsynced::default(),
+            timers: BTreeSet::new(),
+            ticking: BTreeSet::new(),
             live_outbox_bytes: super::OUTBOX_BYTES,
             reading: false,
             has_follow_ups: false,
@@ -302,6 +308,7 @@ impl Hub {
                 // If the stream ID is being reused, close the old stream first.
                 self.close(stream);
                 let state = Stream::new(now_ms, interval, self.config.outbox_max);
+                self.timers.insert((state.interval_end_ms(), stream));
                 self.streams.insert(stream, state);
             }
             Input::Close { stream } => self.close(stream),
@@ -322,6 +329,7 @@ impl Hub {
             Input::Tick { now_ms } => {
                 self.tick(now_ms, out);
                 self.retry_progress(out);
+                self.ticking.retain(|stream| self.streams[stream].needs_ticks());
             }
         }
 
@@ -492,7 +500,10 @@ impl Hub {
             self.remove(stream, id);
         }
 
-        self.streams.remove(&stream);
+        if let Some(state) = self.streams.remove(&stream) {
+            self.timers.remove(&(state.interval_end_ms(), stream));
+            self.ticking.remove(&stream);
+        }
         self.unsynced.set_has_capacity(stream, true);
 
         assert!(!self.streams.is_empty() || self.watchers == 0, "a watcher outlived its stream");
@@ -506,6 +517,8 @@ impl Hub {
         if !state.has_capacity() || state.watchers.is_empty() {
             return;
         }
+
+        self.ticking.insert(stream);
         if !state.watchers.values().all(|watcher| watcher.is_synced_at(revision)) {
             state.awaits_progress = state.watchers.values().all(|w| w.start <= revision);
             self.has_follow_ups |= state.awaits_progress;
@@ -526,8 +539,8 @@ impl Hub {
 
     /// Repeats the progress requests that wait for watchers to catch up.
     fn retry_progress(&mut self, out: &mut Vec<Effect>) {
-        let waiting = self.streams.iter().filter(|(_, state)| state.awaits_progress);
-        let waiting: Vec<StreamId> = waiting.map(|(stream, _)| *stream).collect();
+        let waiting = self.ticking.iter().filter(|stream| self.streams[stream].awaits_progress);
+        let waiting: Vec<StreamId> = waiting.copied().collect();
 
         for stream in waiting {
             self.progress(stream, out);
@@ -536,9 +549,20 @@ impl Hub {
 
     fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         let revision = self.revision;
+
+        let expired = self.timers.extract_if(..=(now_ms, StreamId(u64::MAX)), |_| true);
+        for (_, stream) in Vec::from_iter(expired) {
+            let state = self.streams.get_mut(&stream).expect("a closed stream has no timer");
+            state.end_interval(now_ms, revision);
+            self.timers.insert((state.interval_end_ms(), stream));
+            self.ticking.insert(stream);
+        }
+
         let mut due = Vec::new();
         self.has_follow_ups = false;
-        for (stream, state) in &mut self.streams {
+        for stream in &self.ticking {
+            self.visits += 1;
+            let state = self.streams.get_mut(stream).expect("a closed stream gets no ticks");
             let ids = state.tick(now_ms, revision);
             self.has_follow_ups |= state.has_follow_up();
             due.extend(ids.into_iter().map(|id| (*stream, id)));
@@ -811,14 +835,14 @@ impl Hub {
         }
 
         // Select the watcher's events. Watchers with the same start and filter share one list.
-        let first = read.changes.partition_point(|change| change.revision < watcher.next);
+        let first = read.changes.count_before(watcher.next);
         let list_key = (first, watcher.filter.clone());
         if state.built_bytes > LISTS_BYTES_MAX && !state.lists.contains_key(&list_key) {
             return;
         }
 
         let list = state.lists.entry(list_key).or_insert_with(|| {
-            let events = Events::new(watcher.filter.matching_events(&read.changes[first..])?);
+            let events = Events::new(read.changes.matching(&watcher.filter, first)?);
             state.built_bytes += events.data_bytes();
             Some(events)
         });

@@ -30,6 +30,7 @@ mod history;
 mod hub;
 mod index;
 mod intervals;
+mod past_events;
 mod prev_values;
 mod stream;
 mod unsynced;

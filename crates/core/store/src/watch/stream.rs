@@ -1,7 +1,7 @@
 //! Per-stream watch state: watchers, outbox accounting and the progress notification timer.
 
 use super::OUTBOX_BYTES;
-use crate::{Change, Event, Prev};
+use crate::{Event, Prev};
 use api::Revision;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
@@ -39,7 +39,7 @@ pub(super) struct WatchFilter {
 }
 
 impl WatchFilter {
-    fn covers(&self, key: &[u8]) -> bool {
+    pub fn covers(&self, key: &[u8]) -> bool {
         match self.end.as_ref() {
             [] => key == self.key.as_ref(),
             [0] => key >= self.key.as_ref(),
@@ -72,14 +72,6 @@ impl WatchFilter {
             Event::Delete { .. } => mvccpb::event::EventType::Delete,
         };
         Some(mvccpb::Event { r#type: kind as i32, kv: Some((**event.kv()).clone()), prev_kv })
-    }
-
-    /// Returns the matching events of `changes` in protobuf form, or `None` if a required previous
-    /// value was not loaded.
-    pub fn matching_events(&self, changes: &[Change]) -> Option<Vec<mvccpb::Event>> {
-        let wanted =
-            changes.iter().flat_map(|c| c.events.iter()).filter(|event| self.matches(event));
-        wanted.map(|event| self.event_to_pb(event)).collect()
     }
 }
 
@@ -321,20 +313,31 @@ impl Stream {
         Some(follow_up.watch_id)
     }
 
-    /// Advances the progress timer and returns the watchers to notify now, limited by the free
-    /// outbox slots. Later calls return the rest.
-    pub fn tick(&mut self, now_ms: u64, revision: Revision) -> Vec<i64> {
-        if now_ms >= self.tick_ms {
-            self.tick_ms = now_ms.saturating_add(self.interval_ms);
-            for (id, watcher) in &mut self.watchers {
-                let was_idle = !watcher.active;
-                watcher.active = false;
-                if watcher.progress && was_idle && watcher.is_synced_at(revision) {
-                    self.pending_progress.insert(*id);
-                }
+    /// Returns when the current progress interval ends, in milliseconds.
+    pub fn interval_end_ms(&self) -> u64 {
+        self.tick_ms
+    }
+
+    /// Starts the next progress interval, and notes the watchers that were idle in this one.
+    pub fn end_interval(&mut self, now_ms: u64, revision: Revision) {
+        self.tick_ms = now_ms.saturating_add(self.interval_ms);
+        for (id, watcher) in &mut self.watchers {
+            let was_idle = !watcher.active;
+            watcher.active = false;
+            if watcher.progress && was_idle && watcher.is_synced_at(revision) {
+                self.pending_progress.insert(*id);
             }
         }
+    }
 
+    /// Returns whether a progress notification may become due before the interval ends.
+    pub fn needs_ticks(&self) -> bool {
+        self.awaits_progress || self.has_follow_up() || !self.pending_progress.is_empty()
+    }
+
+    /// Returns the watchers to notify now, limited by the free outbox slots. Later calls return the
+    /// rest.
+    pub fn tick(&mut self, now_ms: u64, revision: Revision) -> Vec<i64> {
         let mut free_slots =
             if self.has_capacity() { self.outbox_max - self.outbox.len() } else { 0 };
         let mut due = Vec::new();

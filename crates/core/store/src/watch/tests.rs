@@ -217,7 +217,10 @@ fn single_watcher_history_read_loads_only_matching_previous_values() {
     assert!(!h.only_waits_for_history(), "the second watcher is synced and waits for changes");
 
     let read = job.run(&history).unwrap();
-    assert_eq!((history.looked_up.load(Ordering::Relaxed), read.changes.len()), (2, 0));
+    assert_eq!(
+        (history.looked_up.load(Ordering::Relaxed), read.changes.count_before(Revision(i64::MAX))),
+        (2, 0)
+    );
     out.clear();
     h.handle(Input::HistoryRead(read), &mut out);
     let revisions: Vec<_> =
@@ -307,6 +310,19 @@ fn idle_watcher_receives_progress_notification() {
     h.handle(Input::Tick { now_ms: 1000 }, &mut out);
     let r = sent(out).remove(0);
     assert!(r.watch_id == 0 && r.events.is_empty() && r.header.unwrap().revision == 3);
+}
+
+#[test]
+fn tick_visits_an_idle_stream_once_per_progress_interval() {
+    let mut h = hub(3);
+    for stream in (100..199).map(StreamId) {
+        h.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut Vec::new());
+    }
+
+    for now_ms in (0..2500).step_by(10) {
+        h.handle(Input::Tick { now_ms }, &mut Vec::new());
+    }
+    assert_eq!(h.counts().visits, 200);
 }
 
 #[test]

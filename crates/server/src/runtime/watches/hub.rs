@@ -436,7 +436,7 @@ pub struct Runner {
     /// is full. This wait can delay a notification, so it is a tenth of the progress interval or
     /// less.
     idle_ms: u64,
-    /// Time of the last hub tick, which visits all streams.
+    /// Time of the last hub tick.
     last_tick_ms: u64,
     /// This hub's part of the metrics, which are sums over all hubs.
     reported: Counts,
@@ -514,7 +514,7 @@ impl Runner {
             self.poll_interval_ms =
                 if has_consumed { 1 } else { (2 * self.poll_interval_ms).min(POLL_INTERVAL_MS) };
 
-            // Rate-limit ticks, because each one visits all streams and there may be thousands.
+            // Rate-limit ticks, because each one visits all busy streams, and there may be thousands.
             let now_ms = self.clock.now_ms();
             if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
                 self.last_tick_ms = now_ms;
@@ -628,9 +628,10 @@ impl Runner {
         metrics::EVENTS.add(counts.events - before.events);
     }
 
-    /// Updates the metric that needs a visit of all streams.
+    /// Updates the metric that needs a visit of all streams with unconsumed responses.
     fn update_pending_events(&mut self) {
-        let pending = self.outboxes.values().map(|outbox| outbox.outstanding).sum();
+        let outboxes = self.waiting.iter().filter_map(|id| self.outboxes.get(id));
+        let pending = outboxes.map(|outbox| outbox.outstanding).sum();
         metrics::PENDING_EVENTS.add(change(self.reported_pending, pending));
         self.reported_pending = pending;
     }
