@@ -52,9 +52,11 @@ impl Lease {
         self.keys.len()
     }
 
-    /// Returns the attached keys in ascending order.
+    /// Returns the attached keys in ascending order. They share one buffer.
     pub fn keys(&self) -> Vec<Bytes> {
-        self.keys.iter().map(|(key, _)| Bytes::copy_from_slice(key)).collect()
+        let keys = Vec::from_iter(self.keys.iter().map(|(key, _)| key));
+        let mut joined = Bytes::from(keys.concat());
+        keys.into_iter().map(|key| joined.split_to(key.len())).collect()
     }
 }
 

@@ -838,10 +838,10 @@ impl Store {
 
     fn lease_revoke(&self, id: LeaseId) -> Result<Deletion, Error> {
         let lease = self.state.leases.get(&id).ok_or(api::Error::LeaseNotFound)?;
-        Ok(Deletion {
-            lease: Some(id),
-            ..Deletion::new(lease.keys(), false, self.state.response_size())
-        })
+
+        // Copy each key, because one unread event would keep a shared buffer in memory.
+        let keys = lease.keys.iter().map(|(key, _)| Bytes::copy_from_slice(key)).collect();
+        Ok(Deletion { lease: Some(id), ..Deletion::new(keys, false, self.state.response_size()) })
     }
 
     fn lease_checkpoint(&mut self, r: &pb::LeaseCheckpointRequest, effects: &mut Vec<Effect>) {

@@ -21,6 +21,8 @@ use prost::encoding::{WireType, encode_key, encode_varint, message};
 const LARGE: usize = 64 << 10;
 /// Protobuf field number of `RangeResponse.kvs`.
 const KVS_FIELD: u32 = 2;
+/// Protobuf field number of `KeyValue.key`.
+const KEY_FIELD: u32 = 1;
 
 /// A range response, either as a message or already encoded.
 #[derive(Debug)]
@@ -86,10 +88,23 @@ fn field_bytes(len: usize) -> usize {
     1 + prost::length_delimiter_len(len) + len
 }
 
-/// Returns the number of bytes that a pair takes in a keys-only response.
+/// Returns the encoded size of a pair that has `key` and the other fields of `metadata`.
 fn keys_only_bytes(key: &[u8], metadata: &KeyValue) -> usize {
     let key_bytes = if key.is_empty() { 0 } else { field_bytes(key.len()) };
-    field_bytes(metadata.encoded_len() + key_bytes)
+    metadata.encoded_len() + key_bytes
+}
+
+/// Appends that pair to a response, without making a copy of the key first.
+fn encode_keys_only(key: &[u8], metadata: &KeyValue, out: &mut Vec<u8>) {
+    encode_key(KVS_FIELD, WireType::LengthDelimited, out);
+    encode_varint(keys_only_bytes(key, metadata) as u64, out);
+
+    if !key.is_empty() {
+        encode_key(KEY_FIELD, WireType::LengthDelimited, out);
+        encode_varint(key.len() as u64, out);
+        out.extend_from_slice(key);
+    }
+    metadata.encode_raw(out);
 }
 
 /// Reads records in revision order, and encodes each as a pair at its offset in `out`. `records`
@@ -224,7 +239,7 @@ impl Applied {
 
             pairs += 1;
             bytes += match r.keys_only {
-                true => keys_only_bytes(key, &self.metadata(r, key, &item)?),
+                true => field_bytes(keys_only_bytes(key, &self.metadata(r, key, &item)?)),
                 false => field_bytes(item.size as usize),
             };
         }
@@ -291,9 +306,7 @@ impl RangeCursor {
         let mut records = Vec::new();
         for (key, item) in applied.matching(r, cancel_check).take(self.pairs) {
             if r.keys_only {
-                let metadata = applied.metadata(r, key, &item)?;
-                let pair = KeyValue { key: Bytes::copy_from_slice(key), ..metadata };
-                message::encode(KVS_FIELD, &pair, &mut out);
+                encode_keys_only(key, &applied.metadata(r, key, &item)?, &mut out);
                 end = out.len();
             } else {
                 records.push((item.rev, item.size as usize, end));

@@ -261,7 +261,8 @@ impl KeyIndex {
             many = Some(self.tree.range_from(span.key).pruned(wanted));
         }
 
-        let many = many.into_iter().flatten().take_while(move |(key, _)| span.contains(key));
+        let is_before_end = move |key: &[u8]| span.open_ended() || key < span.end.as_ref();
+        let many = many.into_iter().flatten().take_while(move |(key, _)| is_before_end(key));
         one.into_iter().chain(many)
     }
 
