@@ -209,13 +209,14 @@ pub fn can_read_directly(
     request: &Request,
     can_skip_read_index: bool,
 ) -> bool {
-    let Request::Range(range) = request else { return false };
-    if failpoint::mutant!("fastPathUnconditional") {
-        return validate::check_range(range).is_ok();
-    }
+    let is_serializable = match request {
+        Request::Range(range) if validate::check_range(range).is_ok() => range.serializable,
+        Request::MemberList(list) => !list.linearizable,
+        _ => return false,
+    };
 
     let is_current = can_skip_read_index && !matches!(principal, Principal::Member);
-    (range.serializable || is_current) && validate::check_range(range).is_ok()
+    is_serializable || is_current || failpoint::mutant!("fastPathUnconditional")
 }
 
 /// Returns whether the response comes from local state alone. Such a request must wait until a
