@@ -31,7 +31,7 @@ pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String,
         ("Clients can read; without /metrics, writes were not checked.".into(), Some(Warning))
     } else if failing.is_empty() {
         ("Clients can read and write.".into(), None)
-    } else if diagnostics.current().all(|m| m.has_served_read() && !fails_requests(m)) {
+    } else if diagnostics.current().all(Member::has_served_read) {
         // A member with a hung disk serves until it is too far ahead of that disk.
         (
             format!("Clients can read and write, but writes through {failing} may hang."),
