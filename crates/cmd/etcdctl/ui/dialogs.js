@@ -16,15 +16,27 @@ import { Dialog, Failure, Table } from "./widgets.js";
 
 /** An import batch stays well below etcd's default limits of 128 operations and 1.5 MiB. */
 const [BATCH_KEYS, BATCH_BYTES] = [64, 1 << 20];
-/** Number of keys that the preview of an import shows at first. */
+/** Number of keys that a list in a dialog shows at first. */
 const PREVIEW_KEYS = 100;
 /** Fields in the output of `etcdctl get -w json` that an import cannot restore. */
 const IGNORED_FIELDS = ["create_revision", "mod_revision", "version", "lease"];
 
+const LINE_ENDINGS = { LF: "\n", CRLF: "\r\n" };
+
+/** Returns "LF", "CRLF" or "other", or `undefined` if `text` has no line break. */
+function lineEndingOf(text) {
+  const endings = [...new Set(text.match(/\r\n?|\n/g))];
+  if (endings.length === 0) return undefined;
+
+  const isOnly = (name) => endings.length === 1 && endings[0] === LINE_ENDINGS[name];
+  return Object.keys(LINE_ENDINGS).find(isOnly) ?? "other";
+}
+
 /** Returns the value as text, or `undefined` if a text field could not preserve its bytes. */
 export function editableText(value) {
   const text = value === null ? undefined : toText(toBytes(value));
-  return /[\0-\x08\x0b-\x1f]/.test(text) ? undefined : text;
+  if (text === undefined || lineEndingOf(text) === "other") return undefined;
+  return /[\0-\x08\x0b\x0c\x0e-\x1f]/.test(text) ? undefined : text;
 }
 
 /** Returns a signal that aborts when the dialog closes. */
@@ -38,11 +50,28 @@ function useCloseSignal() {
 export function Edit({ kv, prefix, reveal, onChange, onClose }) {
   // After a conflict, `base` is the other client's version, which saving again replaces.
   const [base, setBase] = useState(kv);
+  const [isDirty, setDirty] = useState(false);
+  const shownKey = showKey(kv?.key ?? prefix);
+  const text = kv ? editableText(kv.value) : "";
+
+  // A text field turns every line break into LF, so the form keeps the line ending separately.
+  const [ending, setEnding] = useState(lineEndingOf(text) ?? "LF");
+  const [pastedEnding, setPastedEnding] = useState();
+  const onInsert = ({ target: field, clipboardData, dataTransfer }) => {
+    const inserted = lineEndingOf((clipboardData ?? dataTransfer).getData("text/plain"));
+    if (!inserted) return;
+
+    const { value, selectionStart, selectionEnd } = field;
+    const kept = clipboardData ? value.slice(0, selectionStart) + value.slice(selectionEnd) : value;
+    if (inserted !== "other" && !kept.includes("\n")) setEnding(inserted);
+    setPastedEnding(inserted);
+  };
+
   const save = useAction(async ({ target: { elements } }) => {
-    const key = kv?.key ?? parseKey(elements.key.value);
+    const key = kv?.key ?? (elements.escapes.checked ? parseKey : fromText)(elements.key.value);
     const fields = {
       key,
-      value: fromText(elements.value.value),
+      value: fromText(elements.value.value.replaceAll("\n", LINE_ENDINGS[ending])),
       modRevision: base?.modRevision ?? "0",
     };
     await call("put", fields).catch(async (error) => {
@@ -56,6 +85,7 @@ export function Edit({ kv, prefix, reveal, onChange, onClose }) {
     title=${kv ? "Edit key" : "New key"}
     submit=${base === kv ? "Save" : "Save anyway"}
     action=${save}
+    isDirty=${isDirty}
     onClose=${onClose}
   >
     <label
@@ -63,16 +93,44 @@ export function Edit({ kv, prefix, reveal, onChange, onClose }) {
         name="key"
         required
         disabled=${Boolean(kv)}
-        defaultValue=${showKey(kv?.key ?? prefix)}
+        defaultValue=${shownKey}
+        onInput=${() => setDirty(true)}
     /></label>
+    ${
+      !kv &&
+      html`<label class="check"
+        ><input type="checkbox" name="escapes" defaultChecked=${shownKey.includes("\\")} />
+        ${"Read \\xNN in the key as a byte"}</label
+      >`
+    }
     <label
       >Value<textarea
         name="value"
         rows="12"
         spellcheck=${false}
-        defaultValue=${kv ? editableText(kv.value) : ""}
+        defaultValue=${text}
+        onInput=${() => setDirty(true)}
+        onPaste=${onInsert}
+        onDrop=${onInsert}
       />
     </label>
+    <label class="check"
+      ><input
+        type="checkbox"
+        checked=${ending === "CRLF"}
+        onChange=${({ target }) => {
+          setEnding(target.checked ? "CRLF" : "LF");
+          setDirty(true);
+        }}
+      />End lines with CRLF</label
+    >
+    ${
+      pastedEnding &&
+      pastedEnding !== ending &&
+      html`<div class="notice warning" role="alert">
+        ${`The pasted text had other line endings. Every line will be stored with ${ending}.`}
+      </div>`
+    }
     ${
       base !== kv &&
       base?.value != null &&
@@ -98,11 +156,23 @@ export function Delete({ kv: { key, modRevision }, onChange, onClose }) {
   >`;
 }
 
+/** A table that starts with the first rows of a list that may be long. */
+function LongTable({ rows, columns }) {
+  const [shown, setShown] = useState(PREVIEW_KEYS);
+  return html`<${Table} rows=${rows.slice(0, shown)} columns=${columns} />
+    ${shown < rows.length && html`<button type="button" class="more" onClick=${() => setShown(2 * shown)}>${`Show more (${count(rows.length - shown)} left)`}</button>`}`;
+}
+
+const keyCell = (key) => html`<span class="key">${showKey(key)}</span>`;
+
 export function Export({ prefix, onClose }) {
   const signal = useCloseSignal();
+  const [omitted, setOmitted] = useState([]);
   const download = useAction(async ({ target: { elements } }) => {
     const [parts, reveal] = [[], elements.reveal.checked];
-    let [page, saved, hidden] = [{}, 0, 0];
+    const hidden = [];
+    let [page, saved] = [{}, 0];
+    setOmitted([]);
     do {
       page = await call(
         "export",
@@ -110,7 +180,7 @@ export function Export({ prefix, onClose }) {
         signal,
       );
       const visible = page.items.filter((kv) => kv.value !== null);
-      hidden += page.items.length - visible.length;
+      hidden.push(...page.items.filter((kv) => kv.value === null).map((kv) => kv.key));
       parts.push(
         new Blob(
           visible.map(
@@ -126,13 +196,24 @@ export function Export({ prefix, onClose }) {
       download: `etcd-${page.revision}.json`,
     }).click();
     URL.revokeObjectURL(href);
-    return `Exported ${plural(saved, "key")}.${hidden ? ` Left out ${plural(hidden, "secret")}.` : ""}`;
+
+    setOmitted(hidden);
+    const leftOut = ` Left out ${plural(hidden.length, "key")} that may hold a secret.`;
+    return `Exported ${plural(saved, "key")}.${hidden.length > 0 ? leftOut : ""}`;
   });
   return html` <${Dialog} title="Export keys" submit="Export" action=${download} onClose=${onClose}>
     <p>
-      ${`Saves ${prefix ? `the keys under ${showKey(prefix)}` : "all keys"} at one revision, without leases or history. Secrets are recognized by common words, so check the file before you share it.`}
+      ${`Saves ${prefix ? `the keys under ${showKey(prefix)}` : "all keys"} at one revision, without leases or history. Secrets are only guessed from common words, so the file may contain some in any case. Check it before you share it.`}
     </p>
-    <label class="check"><input type="checkbox" name="reveal" />Include secrets</label>
+    <label class="check"
+      ><input type="checkbox" name="reveal" />Include values that look like secrets</label
+    >
+    ${
+      omitted.length > 0 &&
+      html`<section class="preview" aria-label="Left out">
+        <${LongTable} rows=${omitted} columns=${{ "Left out": keyCell }} />
+      </section>`
+    }
   <//>`;
 }
 
@@ -188,17 +269,15 @@ function batchesOf(pairs) {
 
 /** Shows what an import would store, because some plain text is also valid base64. */
 function Preview({ pairs }) {
-  const [shown, setShown] = useState(PREVIEW_KEYS);
   const columns = {
-    Key: ([key]) => html`<span class="key">${showKey(key)}</span>`,
+    Key: ([key]) => keyCell(key),
     Value: ([, value]) => html`<span class="key">${showStart(value)}</span>`,
   };
   return html`<section class="preview" aria-label="Preview">
     <p>
       ${`The file has ${plural(pairs.length, "key")}. Check that they are decoded as you expect.`}
     </p>
-    <${Table} rows=${pairs.slice(0, shown)} columns=${columns} />
-    ${shown < pairs.length && html`<button type="button" class="more" onClick=${() => setShown(2 * shown)}>${`Show more (${count(pairs.length - shown)} left)`}</button>`}
+    <${LongTable} rows=${pairs} columns=${columns} />
   </section>`;
 }
 
@@ -208,24 +287,42 @@ export function Import({ onClose }) {
   const select = ({ target }) => setSelection({ file: target.files[0], id: id + 1 });
   const parsed = useTask(async () => file && parseExport(await file.text()), [id]);
 
+  // Stopping lets the batch in flight finish, because otherwise its outcome would be unknown.
+  const [control] = useState({ isStopped: false });
+  const [progress, setProgress] = useState(0);
+
   const upload = useAction(async ({ target: { elements } }) => {
     const overwrite = elements.overwrite.checked;
     let [written, sent] = [0, 0];
+    const result = () =>
+      `Imported ${plural(written, "key")}.${sent > written ? ` Skipped ${plural(sent - written, "existing key")}.` : ""}`;
+
+    control.isStopped = false;
     for (const pairs of batchesOf(parsed.data)) {
+      const first = showKey(pairs[0][0]);
+      if (control.isStopped) {
+        const rest = plural(parsed.data.length - sent, "key");
+        throw new Error(
+          `You stopped the import. ${result()} Not imported: ${rest}, from ${first} on.`,
+        );
+      }
+
+      setProgress(sent);
       const response = await call("import", { pairs, overwrite }, signal).catch((error) => {
         throw new Error(
-          `The import stopped at ${showKey(pairs[0][0])}, after writing ${plural(written, "key")}: ${error.message}`,
+          `The import stopped at ${first}, after writing ${plural(written, "key")}: ${error.message}`,
         );
       });
       [written, sent] = [written + response.written, sent + pairs.length];
     }
-    return `Imported ${plural(written, "key")}.${sent > written ? ` Skipped ${plural(sent - written, "existing key")}.` : ""}`;
+    return result();
   });
   return html` <${Dialog}
     title="Import keys"
     submit="Import"
     action=${upload}
     disabled=${!parsed.data}
+    onStop=${() => (control.isStopped = true)}
     onClose=${onClose}
   >
     <p>
@@ -241,5 +338,11 @@ export function Import({ onClose }) {
       ><input type="checkbox" name="overwrite" />Overwrite existing keys, and detach their
       leases</label
     >
+    ${
+      upload.busy &&
+      html`<div class="notice" role="status">
+        ${`Importing: ${count(progress)} of ${plural(parsed.data.length, "key")} done`}
+      </div>`
+    }
   <//>`;
 }

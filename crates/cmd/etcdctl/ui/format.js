@@ -39,12 +39,19 @@ export function showStart(value) {
   return showKey(toBase64(bytes.subarray(0, end))) + (end < bytes.length ? "…" : "");
 }
 
-/** The inverse of `showKey`. Throws if a backslash does not start an escape. */
+/**
+ * The inverse of `showKey`. Throws if a backslash does not start an escape, or starts one that
+ * `showKey` never writes, because `build\x64` is more likely a path than a spelling of `buildd`.
+ */
 export function parseKey(text) {
   const unescape = (_, byte) => {
     if (!byte)
       throw new Error("A backslash must start a byte such as \\xff. Type \\x5c for a backslash.");
-    return String.fromCharCode(parseInt(byte, 16));
+
+    const character = String.fromCharCode(parseInt(byte, 16));
+    if (character !== "\\" && /[!-~]/.test(character))
+      throw new Error(`\\x${byte} means "${character}". Type that, or \\x5c for a backslash.`);
+    return character;
   };
   return btoa(toBinary(utf8(text)).replace(/\\(?:x([0-9a-fA-F]{2}))?/g, unescape));
 }
@@ -79,8 +86,8 @@ export function duration(seconds) {
 
 export const ago = (ms) => `${duration(Math.round(ms / 1000))} ago`;
 
-/** Returns the local time `ms` before now, without seconds. */
-export const timeBefore = (ms) => timeAt(Date.now() - ms).slice(0, -3);
+/** Returns the local time `ms` before now. */
+export const timeBefore = (ms) => timeAt(Date.now() - ms);
 
 /** Returns a Unix time in milliseconds as local time, with the date unless it is today. */
 export function timeAt(ms) {

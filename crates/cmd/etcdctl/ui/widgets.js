@@ -115,9 +115,27 @@ export const Choice = ({ label, options, value, onChange }) =>
     ${options.map((option) => html`<button aria-pressed=${option === value} onClick=${() => onChange(option)}>${option}</button>`)}
   </div>`;
 
-/** A modal form. `action` comes from `useAction`. */
-export function Dialog({ title, submit, action, disabled, onClose, children }) {
+/**
+ * A modal form. `action` comes from `useAction`. If `isDirty`, Esc asks before it closes the dialog.
+ * With `onStop`, the dialog stays open while the action runs, so that it can show the result.
+ */
+export function Dialog({ title, submit, action, disabled, isDirty, onStop, onClose, children }) {
   const element = useRef();
+  const [isAsking, setAsking] = useState(false);
+  const isStoppable = Boolean(onStop && action.busy);
+  const close = () => element.current.close();
+
+  // The browser lets a page prevent only the first of two `cancel` events, but every key press.
+  useLayoutEffect(() => {
+    const onKey = (event) => {
+      if (event.key !== "Escape" || !(isStoppable || isDirty)) return;
+      event.preventDefault();
+      if (isStoppable) onStop();
+      else setAsking(!isAsking);
+    };
+    addEventListener("keydown", onKey);
+    return () => removeEventListener("keydown", onKey);
+  });
   useLayoutEffect(() => {
     element.current.showModal();
     // Put the caret after the prefix of a new key.
@@ -130,9 +148,17 @@ export function Dialog({ title, submit, action, disabled, onClose, children }) {
       ${children}
       <${Failure} error=${action.error} />
       ${action.data && html`<div class="notice" role="status">${action.data}</div>`}
+      ${
+        isAsking &&
+        html`<div class="notice warning" role="alert">
+          <span class="grow">Discard your changes?</span>
+          <button type="button" onClick=${() => setAsking(false)}>Keep editing</button>
+          <button type="button" onClick=${close}>Discard</button>
+        </div>`
+      }
       <footer>
-        <button type="button" onClick=${() => element.current.close()}>
-          ${action.data ? "Close" : "Cancel"}
+        <button type="button" onClick=${isStoppable ? onStop : close}>
+          ${isStoppable ? "Stop" : action.data ? "Close" : "Cancel"}
         </button>
         <button class="primary" disabled=${disabled || action.busy}>
           ${action.busy ? "Working…" : submit}

@@ -4,20 +4,18 @@ import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { request } from "node:http";
 import { createConnection, createServer } from "node:net";
-import { after, test as baseTest } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseKey, showKey, toBytes } from "../format.js";
 import { decodeKubernetes, isKubernetes } from "../kubernetes.js";
+import { chooseFile, onlyFirst, serveSample, setUp, test } from "./cases.js";
 import {
   HOST,
   PROGRAMS,
   REFERENCE,
   ROOT,
   SERVICES,
-  browser,
   dir,
   eventually,
-  incidents,
   nextPort,
   openPage,
   run,
@@ -25,38 +23,7 @@ import {
   startCluster,
   startConsole,
   startKubernetes,
-  stopAll,
 } from "./harness.js";
-
-after(() => browser.close());
-
-function test(name, body, missing) {
-  baseTest(name, { skip: missing && `SKIPPED: needs ${missing}` }, async () => {
-    try {
-      await body();
-    } finally {
-      await Promise.all(browser.contexts().map((context) => context.close()));
-      stopAll();
-      assert.deepEqual(incidents.splice(0), []);
-    }
-  });
-}
-
-/** Starts one member and a writable console, writes `pairs`, and opens the page. */
-async function setUp(pairs = {}, programs = PROGRAMS) {
-  const cluster = await startCluster([programs], { flags: ["--max-txn-ops=20000"] });
-  const ui = await startConsole(cluster, "--write");
-  await ui.api("import", {
-    pairs: Object.entries(pairs).map((pair) => pair.map(btoa)),
-    overwrite: true,
-  });
-  return { ...cluster, ...ui, ...(await openPage(ui.url)) };
-}
-
-/** Returns the connection settings of `cluster` with only its first endpoint. */
-const onlyFirst = ({ members, connect }) => ({
-  connect: [`--endpoints=${members[0].url}`, ...connect.slice(1)],
-});
 
 test("requests need the token, a loopback host, the same origin and --write", async () => {
   const cluster = await startCluster([PROGRAMS]);
@@ -145,9 +112,6 @@ test("the overview follows a dead member, a lost quorum and a dead cluster", asy
   await go("events");
   await see("m3 started", "Events");
 });
-
-/** Responds to all further API requests of `page` with the overview `json`. */
-const serveSample = (page, json) => page.route("**/api", (route) => route.fulfill({ json }));
 
 test("a stalled quorum and failed requests are shown as such", async () => {
   const { api, page, see, go } = await setUp();
@@ -593,7 +557,7 @@ for (const [server, programs] of [
       await press("Export");
       const download = page.waitForEvent("download");
       await page.getByRole("dialog").getByRole("button", { name: "Export" }).click();
-      await see("Exported 451 keys. Left out 1 secret.");
+      await see("Exported 451 keys. Left out 1 key that may hold a secret.");
       await press("Close");
       ctl("del", "--prefix", "");
       ctl("put", "kept", "new");
@@ -613,11 +577,6 @@ for (const [server, programs] of [
     missing,
   );
 }
-
-const chooseFile = (page, text) =>
-  page
-    .getByLabel("File")
-    .setInputFiles({ name: "keys.json", mimeType: "application/json", buffer: Buffer.from(text) });
 
 test("an import refuses everything but an export in padded base64", async () => {
   const { ctl, page, see, press, go } = await setUp();
@@ -678,7 +637,7 @@ test("an import shows the decoded keys and values before it stores them", async 
   await see("Imported 4 keys.");
 });
 
-test("a backslash in a typed key must start an escape", async () => {
+test("where escapes are read, a backslash must start one", async () => {
   const { ctl, page, see, press, go } = await setUp();
   await go("keys");
   for (const name of ["Prefix", "Search"]) {
@@ -690,6 +649,7 @@ test("a backslash in a typed key must start an escape", async () => {
 
   await page.reload();
   await press("New key");
+  await page.getByLabel("as a byte").check();
   await page.locator("[name=key]").fill("C:\\data\\x86");
   await press("Save");
   await see("Type \\x5c for a backslash.");
