@@ -37,6 +37,13 @@ function Node({ item: { name, keys }, parent, view }) {
   </li>`;
 }
 
+/** Points to the prefix field after a listing was denied, because a role may allow a part of it. */
+const PrefixHint = ({ error }) =>
+  error?.message.includes("permission denied") &&
+  html`<${Empty}
+    >If you may read only some keys, enter their prefix in “Limit to a prefix” above.<//
+  >`;
+
 function Branch({ prefix, view, isRoot }) {
   const pages = usePages("children", { prefix }, view);
   const parent = atob(prefix).endsWith("/") ? prefix : "";
@@ -44,7 +51,8 @@ function Branch({ prefix, view, isRoot }) {
     <ul>
       ${pages.items.map((item) => html`<${Node} key=${item.name} ...${{ item, parent, view }} />`)}
     </ul>
-    <${More} pages=${pages} empty="There are no keys here." />`;
+    <${More} pages=${pages} empty="There are no keys here." />
+    <${PrefixHint} error=${pages.error} />`;
 }
 
 function Matches({ prefix, text, view }) {
@@ -62,6 +70,7 @@ function Matches({ prefix, text, view }) {
         ? html`<${Empty}>${plural(pages.remaining, "key")} left to search…<//>`
         : html`<${More} pages=${pages} empty="No key name contains this text." />`
     }
+    <${PrefixHint} error=${pages.error} />
     <${Empty}><a href=${view.link({ key: text })}>Open this exact key</a><//>`;
 }
 
@@ -166,7 +175,10 @@ function KeyPanel({ name, revision, view }) {
     Lease: kv.lease ?? "None",
   };
   const content = ({ kv, revision }) => {
-    if (tab === "History") return html`<${History} ...${{ name, revision, reveal, onReveal }} />`;
+    if (tab === "History") {
+      const linkTo = (revision) => view.link({ key: name, revision });
+      return html`<${History} ...${{ name, revision, reveal, onReveal, linkTo }} />`;
+    }
     if (!kv) {
       const history = html`<button onClick=${() => setTab("History")}>Show its history</button>`;
       return html`<${Empty}>This key does not exist.${history}<//>`;
@@ -185,7 +197,7 @@ function KeyPanel({ name, revision, view }) {
         !revision &&
         html` <button
             disabled=${!isEditable}
-            title=${isEditable ? null : "Only visible text without control characters can be edited"}
+            title=${isEditable ? null : "Only visible text without control characters or mixed line endings can be edited"}
             onClick=${() => view.open(Edit, { kv, reveal })}
           >
             Edit
@@ -246,6 +258,10 @@ export function Keys({
     location.hash = view.link({ key });
   };
   const setRoot = (root) => (location.hash = link("keys", { root }));
+  const searchAgain = withKey((text) => {
+    setSearch(text);
+    refresh();
+  });
   const directory = key ? btoa(atob(key).slice(0, atob(key).lastIndexOf("/") + 1)) : prefix;
   return html` <div class="browser">
       <section class="card" aria-label="Key tree">
@@ -277,6 +293,7 @@ export function Keys({
             aria-keyshortcuts="/"
             placeholder="Search key names, then press Enter"
             onChange=${withKey(setSearch)}
+            onKeyDown=${(event) => event.key === "Enter" && searchAgain(event)}
             onInput=${({ target }) => target.value || setSearch("")}
           />
           <div class="tree">

@@ -17,6 +17,13 @@ import {
 
 const isPrefix = (name) => atob(name).endsWith("/");
 
+/** Adds a row without a name for what `children` leave of `total`, since only the largest are sent. */
+function withOthers({ total, children }) {
+  const rest = (field) => children.reduce((left, child) => left - child[field], total[field]);
+  const others = { keys: rest("keys"), bytes: rest("bytes"), historyBytes: rest("historyBytes") };
+  return Object.values(others).some((amount) => amount > 0) ? [...children, others] : children;
+}
+
 function Storage({ prefix }) {
   const sizes = useCall("sizes", { prefix });
   const total = sizes.data?.total;
@@ -27,10 +34,12 @@ function Storage({ prefix }) {
       .replace(/^\/$/, ""),
   );
   const columns = {
-    Name: ({ name }) =>
-      isPrefix(name) && name !== prefix
+    Name: ({ name }) => {
+      if (name === undefined) return html`<span class="muted">All others</span>`;
+      return isPrefix(name) && name !== prefix
         ? html`<a class="key" href=${link("usage", { prefix: name })}>${showKey(name)}</a>`
-        : html`<${KeyLink} name=${name} />`,
+        : html`<${KeyLink} name=${name} />`;
+    },
     Share: (row) => html`<${Bar} solid=${row.bytes / stored} pale=${row.historyBytes / stored} />`,
     ">Keys": (row) => count(row.keys),
     ">Current": (row) => size(row.bytes),
@@ -45,7 +54,7 @@ function Storage({ prefix }) {
     actions=${actions}
   >
     <${Loaded} from=${sizes}
-      >${({ children }) => html`<${Table} rows=${children} columns=${columns} empty="There are no keys." />`}<//
+      >${(data) => html`<${Table} rows=${withOthers(data)} columns=${columns} empty="There are no keys." />`}<//
     >
   <//>`;
 }
@@ -106,7 +115,7 @@ export function Usage({ cluster: { usage }, parameters: { prefix = "" } }) {
       <${Limits} rows=${usage.limits} />
       <${Storage} prefix=${prefix} />
       <div class="columns">
-        <${Card} title="Busiest clients"
+        <${Card} title="Busiest clients" note="including this console's polls"
           ><${Table} rows=${usage.clients} columns=${CLIENTS} empty=${idle}
         /><//>
         <${Card} title="Busiest prefixes"

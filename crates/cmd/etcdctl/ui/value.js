@@ -123,7 +123,7 @@ export function Diff({ before, after }) {
 export const Hidden = ({ onReveal }) =>
   html` <${Empty}>This value may be a secret.<button onClick=${onReveal}>Reveal</button><//>`;
 
-export function History({ name, revision, reveal, onReveal }) {
+export function History({ name, revision, reveal, onReveal, linkTo }) {
   const pages = usePages("history", { key: name, revision, reveal });
   const entry = (kv, n) => {
     if (kv.isDelete)
@@ -141,7 +141,7 @@ export function History({ name, revision, reveal, onReveal }) {
       <h3>
         Revision ${kv.modRevision}<span class="muted"
           >${kv.version === "1" ? "created" : `version ${kv.version}`}, ${size(kv.size)}</span
-        >
+        ><a href=${linkTo(kv.modRevision)} aria-label=${`Open revision ${kv.modRevision}`}>Open</a>
       </h3>
       ${content}
     </article>`;
@@ -149,7 +149,21 @@ export function History({ name, revision, reveal, onReveal }) {
   const empty = pages.absentSince
     ? `This key has not existed since revision ${pages.absentSince}.`
     : "There is no history.";
-  return html` ${pages.items.map(entry)}
-    <${More} pages=${pages} empty=${empty} />
-    ${pages.compacted && html`<${Empty}>Older revisions have been compacted.<//>`}`;
+
+  let end = html`<${More} pages=${pages} empty=${empty} />`;
+  if (pages.items.at(-1)?.version === "1" && pages.next && !pages.busy && !pages.error) {
+    end = html`<${Empty}
+      >The key was created here, but may have existed before.<button onClick=${pages.more}>
+        Look further back
+      </button><//
+    >`;
+  }
+
+  let limit;
+  if (pages.compacted) limit = "Older revisions have been compacted.";
+  else if (pages.absentSince === "1") limit = "This is the whole history.";
+  else if (pages.absentSince)
+    limit = `Revisions before ${pages.absentSince} are compacted, or too old to search.`;
+
+  return html` ${pages.items.map(entry)} ${end} ${limit && html`<${Empty}>${limit}<//>`}`;
 }

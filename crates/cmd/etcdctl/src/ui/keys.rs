@@ -1,6 +1,7 @@
 //! The console's actions on keys. They use only etcd's standard API.
 
 use super::action::{Base64, Decimal, Read, Scan, base64};
+use super::secrets::may_be_secret;
 use super::{Console, Failure};
 use api::pb::etcdserverpb::watch_create_request::FilterType;
 use api::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchResponse};
@@ -31,38 +32,16 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of events in one update. Older ones are only counted.
 const EVENTS_MAX: usize = 100;
 
-/// Words in a key that mark its value as a secret.
-const SECRET_WORDS: [&str; 10] = [
-    "secret",
-    "password",
-    "passwd",
-    "token",
-    "credential",
-    "private",
-    "apikey",
-    "api_key",
-    "api-key",
-    ".key",
-];
-
-/// Text in a value that marks it as a secret.
-const SECRET_CONTENTS: [&str; 5] =
-    ["PRIVATE KEY", "client-key-data", "password\"", "password:", "password="];
-
-fn contains(bytes: &[u8], part: &[u8]) -> bool {
+/// Returns whether `part` occurs in `bytes`, ignoring ASCII case.
+pub fn contains(bytes: &[u8], part: &[u8]) -> bool {
     part.is_empty() || bytes.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part))
-}
-
-fn may_be_secret(kv: &KeyValue) -> bool {
-    SECRET_WORDS.iter().any(|word| contains(&kv.key, word.as_bytes()))
-        || SECRET_CONTENTS.iter().any(|text| contains(&kv.value, text.as_bytes()))
 }
 
 /// Converts a key-value pair for the page. No value reaches the page in any other way.
 fn key_value(kv: &KeyValue, read: Read) -> Value {
     json!({
         "key": base64(&kv.key),
-        "value": (read.reveal || !may_be_secret(kv)).then(|| base64(&kv.value)),
+        "value": (read.reveal || !may_be_secret(&kv.key, &kv.value)).then(|| base64(&kv.value)),
         "size": kv.value.len(),
         "version": kv.version.to_string(),
         "createRevision": kv.create_revision.to_string(),
@@ -181,8 +160,10 @@ pub async fn get(console: &Console, key: &[u8], read: Read) -> Result<Value, Fai
     Ok(json!({"kv": kv, "revision": revision_of(&found, read)}))
 }
 
-/// Lists the revisions of a key, newest first, back to its creation or the last compaction. The
-/// list of a deleted key starts with its deletion.
+/// Lists the revisions and deletions of a key, newest first, back to the last compaction.
+///
+/// A page ends at each creation of the key. The search for an earlier deletion is expensive in Go
+/// etcd, so it runs only if the user asks for the next page.
 pub async fn history(
     console: &Console,
     key: &[u8],
@@ -204,8 +185,10 @@ pub async fn history(
 
         if let Some(kv) = response.kvs.pop() {
             items.push(key_value(&kv, read));
-            // Version 1 is the key's creation, where its history ends.
-            next = (kv.version > 1).then_some(kv.mod_revision - 1);
+            next = (kv.mod_revision > 1).then_some(kv.mod_revision - 1);
+            if kv.version == 1 {
+                break;
+            }
             continue;
         }
 

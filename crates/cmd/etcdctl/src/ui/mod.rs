@@ -11,6 +11,7 @@ mod access;
 mod action;
 mod cluster;
 mod keys;
+mod secrets;
 mod server;
 
 pub use action::Action;
