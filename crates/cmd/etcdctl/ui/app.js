@@ -77,7 +77,7 @@ function useCluster() {
   if (!cluster) return state;
   return {
     ...state,
-    cluster: withAge(cluster, ageMs),
+    cluster: withAge(cluster, ageMs + cluster.sampleAgeMs),
     isLive: !error && !isOld,
     knownAt: receivedAt - (cluster.lastKnown?.ageMs ?? 0),
   };

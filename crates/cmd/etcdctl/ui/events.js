@@ -5,9 +5,14 @@ import { Badge, Card, Choice, Table } from "./widgets.js";
 
 const KINDS = ["all", "election", "membership", "availability", "alarm", "backup", "automatic"];
 
+const BOUND_NOTE = "No member that reports this event saw it happen, so it may be much older.";
+
 const COLUMNS = {
-  Time: ({ ageMs }) =>
-    html`<span class="time">${timeBefore(ageMs)} <span class="muted">${ago(ageMs)}</span></span>`,
+  Time: ({ ageMs, isLowerBound }) =>
+    html`<span class="time" title=${isLowerBound ? BOUND_NOTE : null}
+      >${`${isLowerBound ? "before " : ""}${timeBefore(ageMs)} `}
+      <span class="muted">${`${isLowerBound ? "over " : ""}${ago(ageMs)}`}</span></span
+    >`,
   Kind: ({ kind, isFault }) => html`<${Badge} tone=${isFault ? "critical" : ""}>${kind}<//>`,
   Event: ({ text }) => text,
   "Seen by": ({ seenBy }) => seenBy.join(", "),

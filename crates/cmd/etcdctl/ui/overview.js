@@ -87,9 +87,9 @@ const ROLE_TONES = {
 };
 const MEMBER_COLUMNS = {
   Member: ({ name, id }) => html`<b title=${`ID ${id}`}>${name}</b>`,
-  Role: ({ role, condition, downMs, isStalled }) =>
+  Role: ({ role, condition, downMs, isDownLonger, isStalled }) =>
     html`<${Badge} tone=${isStalled ? "critical" : ROLE_TONES[role]}>${condition}<//
-      >${downMs !== null && html`<span class="muted"> since ${timeBefore(downMs)}</span>`}`,
+      >${downMs !== null && html`<span class="muted">${` since ${isDownLonger ? "before " : ""}${timeBefore(downMs)}`}</span>`}`,
   Endpoint: ({ endpoint, isRelayed }) =>
     html`<code>${endpoint}</code>${isRelayed && html`<span class="muted"> (relayed)</span>`}`,
   Server: ({ server }) => server,
@@ -115,7 +115,6 @@ function Remedy({ remedy, commands }) {
 }
 
 function Findings({ findings }) {
-  if (findings.length === 0) return html`<${Empty}>No further problems found.<//>`;
   return findings.map(
     ({ severity, member, problem, remedy, commands }) =>
       html` <div class="finding">
@@ -130,15 +129,38 @@ function Findings({ findings }) {
 
 /** Runs the full check, and keeps the findings that the overview does not show by itself. */
 async function runFullCheck() {
-  const { findings } = await call("doctor");
+  const { findings, ...coverage } = await call("doctor");
   const { findings: live } = await call("overview");
 
   const isNew = ({ check, member }) => !live.some((f) => f.check === check && f.member === member);
-  return { findings: findings.filter(isNew), time: new Date().toLocaleTimeString() };
+  return {
+    ...coverage,
+    findings: findings.filter(isNew),
+    problems: findings.filter(isProblem).length,
+    time: new Date().toLocaleTimeString(),
+  };
 }
 
-function FullCheck({ findings, time }) {
-  return html`<${Card} title="Full check" note=${time}><${Findings} findings=${findings} /><//>`;
+/** Returns sentences that say what a full check has covered and found. */
+function describeCheck({ hasStatus, hashed, unhashed, problems, findings }) {
+  if (!hasStatus) return "The check could not run, because no member returned its status.";
+
+  const sentences = [];
+  if (hashed.length < 2) sentences.push("No data was compared, because that takes two voters.");
+  else sentences.push(`Compared the data of ${hashed.join(", ")}.`);
+  if (unhashed.length > 0) sentences.push(`Did not read the data of ${unhashed.join(", ")}.`);
+
+  const known = problems - findings.filter(isProblem).length;
+  sentences.push(`Found ${problems > 0 ? plural(problems, "problem") : "no problems"}.`);
+  if (known > 0) sentences.push(`The overview already showed ${count(known)}.`);
+  return sentences.join(" ");
+}
+
+function FullCheck(check) {
+  return html`<${Card} title="Full check" note=${check.time}>
+    <${Empty}>${describeCheck(check)}<//>
+    <${Findings} findings=${check.findings} />
+  <//>`;
 }
 
 export function Overview({ cluster, samples }) {

@@ -31,7 +31,7 @@ const INSPECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const WINDOW: Duration = Duration::from_secs(1);
 /// The members' default request timeout, below which they count no delay as a stall.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-const METRICS_TIMED_OUT: &str = "request timed out";
+pub(super) const METRICS_TIMED_OUT: &str = "request timed out";
 /// Message for a member whose relayed inspection has no status.
 const HUNG_HINT: &str = "its process runs, but does not report its status; check its log, its disk \
                          and its CPU";
@@ -50,12 +50,23 @@ const OTHER_CLUSTER_HINT: &str = "the server at this member's client URL belongs
 const DOWNGRADE_HINT: &str = "not contacted, because it is less secure than --endpoints; advertise \
                               an https URL, or add this one to --endpoints";
 
+/// How long to wait for the members.
 #[derive(Clone, Copy)]
-struct Timeouts {
+pub(super) struct Timeouts {
     /// A tenth of the command timeout.
     share: Duration,
     /// Minimum timeout at a member that appears to work. Zero for samples, which must be prompt.
     request: Duration,
+}
+
+impl Timeouts {
+    pub(super) fn of_sample(ctl: &Ctl) -> Timeouts {
+        Timeouts { share: ctl.timeout() / 10, request: Duration::ZERO }
+    }
+
+    pub(super) fn of_doctor(ctl: &Ctl) -> Timeouts {
+        Timeouts { request: request_timeout(ctl), ..Timeouts::of_sample(ctl) }
+    }
 }
 
 /// Returns how long the doctor waits for a request to a member that appears to work.
@@ -77,12 +88,17 @@ fn step_timeout(scrape: &Result<Scrape, String>, short: Duration, long: Duration
 /// Collects the status, metrics, alarms and hashes of all members.
 pub async fn examine(ctl: &Ctl) -> Diagnostics {
     let started = Instant::now();
-    let share = ctl.timeout() / 10;
-    let timeouts = Timeouts { share, request: request_timeout(ctl) };
+    let members = discover(ctl, Timeouts::of_doctor(ctl)).await;
+    complete(ctl, Diagnostics::new(ctl, members), started).await
+}
 
-    let listed = newest_given_list(ctl, share).await;
-    let members = members_within(ctl, listed.as_deref(), timeouts).await;
-    let mut diagnostics = Diagnostics::new(ctl, members);
+/// Adds the hashes and a second scrape to `diagnostics`, for a check that began at `started`.
+pub(super) async fn complete(
+    ctl: &Ctl,
+    mut diagnostics: Diagnostics,
+    started: Instant,
+) -> Diagnostics {
+    let share = Timeouts::of_doctor(ctl).share;
     let sampled = Instant::now();
 
     let left = ctl.timeout().saturating_sub(started.elapsed()).max(share * 4);
@@ -147,17 +163,17 @@ async fn query_again(ctl: &Ctl, members: &[Member], mut member: Member) -> Membe
 /// Returns the status and metrics of every cluster member and of any other endpoint that the user
 /// gave. Does not fetch hashes.
 pub async fn members(ctl: &Ctl) -> Vec<Member> {
-    let listed = newest_given_list(ctl, ctl.timeout() / 10).await;
-    members_of(ctl, listed.as_deref()).await
+    discover(ctl, Timeouts::of_sample(ctl)).await
 }
 
-/// Like [`members`], but starts from a member list that is already known.
-pub(super) async fn members_of(ctl: &Ctl, listed: Option<&[pb::Member]>) -> Vec<Member> {
-    let timeouts = Timeouts { share: ctl.timeout() / 10, request: Duration::ZERO };
-    members_within(ctl, listed, timeouts).await
+/// Like [`members`], with the given timeouts.
+pub(super) async fn discover(ctl: &Ctl, timeouts: Timeouts) -> Vec<Member> {
+    let listed = newest_given_list(ctl, timeouts.share).await;
+    members_of(ctl, listed.as_deref(), timeouts).await
 }
 
-async fn members_within(
+/// Like [`discover`], but starts from a member list that is already known.
+pub(super) async fn members_of(
     ctl: &Ctl,
     listed: Option<&[pb::Member]>,
     timeouts: Timeouts,
@@ -181,6 +197,12 @@ async fn members_within(
         if let Some(relayed) = relayed {
             *member = relayed;
         }
+    }
+
+    // Some reports have waited seconds for a member that does not respond.
+    let now = Instant::now();
+    for member in &mut members {
+        member.advance_ages(now);
     }
 
     // Open peer connections do not show that a hung member works.
@@ -246,6 +268,7 @@ fn with_details(member: Member, mut inspection: Inspection) -> Option<Member> {
         activity: details.activity.map(Ok),
         limits: Some(details.limits.ok_or_else(|| "request timed out".to_owned())),
         inspection: Some(inspection),
+        inspected_at: Some(Instant::now()),
         ..member
     })
 }
@@ -506,15 +529,16 @@ async fn query_member(
 
     // Probe the member, and fetch the reports that only oxetcd serves.
     let client = client.with_timeout(step_timeout(&member.scrape, short_timeout, timeouts.request));
-    let (read, activity, limits, inspection) = tokio::join!(
+    let (read, activity, limits, (inspection, inspected_at)) = tokio::join!(
         probe(&short_client, &member),
         client.send(ActivityRequest {}),
         client.send(LimitsRequest {}),
-        client.send(InspectRequest::default()),
+        async { (client.send(InspectRequest::default()).await, Instant::now()) },
     );
 
     member.set_first_probe(read);
     member.inspection = inspection.ok();
+    member.inspected_at = Some(inspected_at);
     member.limits = match limits {
         Err(client::Error::Rpc { code: client::Code::Unimplemented, message }) => {
             member.is_namespaced = message == Namespace::REFUSAL;

@@ -31,7 +31,7 @@ mod trust;
 pub use availability::availability;
 pub use backup::BackupState;
 pub use diagnose::{diagnose, is_oxetcd};
-pub use gather::{examine, members};
+pub use gather::members;
 pub use reachability::Liveness;
 pub use report::once_each;
 pub use sampler::{LastKnown, Sampler};
@@ -79,6 +79,8 @@ pub struct Member {
     /// The member's event log and peer links. `None` if it is unreachable, runs Go etcd or denies
     /// access.
     pub inspection: Option<api::pb::oxetcdpb::Inspection>,
+    /// The time to which the ages in `inspection` refer.
+    pub inspected_at: Option<Instant>,
     pub state: Result<State, String>,
     pub hash: Option<Hash>,
     pub scrape: Result<Scrape, String>,
@@ -161,6 +163,22 @@ impl Member {
         self.scrape.as_ref().ok().map(|scrape| &scrape.metrics)
     }
 
+    /// Makes the ages of the member's events and outages count up to `now`.
+    fn advance_ages(&mut self, now: Instant) {
+        let (Some(inspection), Some(at)) = (&mut self.inspection, &mut self.inspected_at) else {
+            return;
+        };
+        let elapsed_ms = now.duration_since(*at).as_millis() as u64;
+        *at = now;
+
+        for event in &mut inspection.events {
+            event.age_ms = event.age_ms.saturating_add(elapsed_ms);
+        }
+        for outage in inspection.peers.iter_mut().filter_map(|link| link.outage.as_mut()) {
+            outage.duration_ms = outage.duration_ms.saturating_add(elapsed_ms);
+        }
+    }
+
     /// Records a second scrape. If it has failed, the first one stays in use.
     fn add_scrape(&mut self, scrape: Result<Scrape, String>) {
         if let Err(reason) = scrape {
@@ -213,6 +231,7 @@ impl Default for Member {
             probe: None,
             is_slow: false,
             inspection: None,
+            inspected_at: None,
             is_learner: false,
             state: Err(String::new()),
             hash: None,

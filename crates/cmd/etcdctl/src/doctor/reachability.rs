@@ -5,6 +5,7 @@
 
 use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_leaderless_by_metrics, names};
+use super::gather::METRICS_TIMED_OUT;
 use super::{Diagnostics, Finding, Member, trust};
 use crate::text;
 use api::pb::oxetcdpb::{Outage, PeerLink, PeerProcess};
@@ -117,7 +118,13 @@ fn fails_all_requests(members: &[Member], id: u64) -> bool {
     }
 
     let probes = Vec::from_iter(members.iter().filter_map(|peer| peer.link_to(id)));
-    !probes.is_empty() && probes.iter().all(|link| !link.dial_error.is_empty())
+    if !probes.is_empty() {
+        return probes.iter().all(|link| !link.dial_error.is_empty());
+    }
+
+    // Go etcd does not probe its peers. A running member would refuse a request or respond to it.
+    let is_silent = |member: &Member| member.scrape.as_ref().is_err_and(|e| e == METRICS_TIMED_OUT);
+    members.iter().any(|member| member.id == id && is_silent(member))
 }
 
 /// Returns whether no advertised client URL works, as from outside the cluster's network.

@@ -118,9 +118,10 @@ fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
 fn recent_events(diagnostics: &Diagnostics) -> String {
     let mut out = String::new();
     for entry in event_log::merge(&diagnostics.members).iter().take(EVENTS_MAX) {
-        let age = text::age(Duration::from_millis(entry.event.age_ms));
+        let bound = if entry.is_lower_bound { "over " } else { "" };
+        let age = format!("{bound}{}", text::age(Duration::from_millis(entry.event.age_ms)));
         let observers = entry.observers().join(", ");
-        out += &masked(&format!("{age:>8} ago: {} (seen by {observers})", entry.event.text));
+        out += &masked(&format!("{age:>11} ago: {} (seen by {observers})", entry.event.text));
         out += "\n";
     }
 

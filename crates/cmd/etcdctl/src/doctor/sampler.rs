@@ -1,7 +1,8 @@
 //! Samples a cluster repeatedly, for `top` and the console.
 
 use super::diagnose::without_endpoints;
-use super::{Diagnostics, Liveness, Member, gather, space};
+use super::gather::{self, Timeouts};
+use super::{Diagnostics, Liveness, Member, space};
 use crate::globals::Ctl;
 use crate::text::shell_quoted;
 use api::pb::etcdserverpb as pb;
@@ -25,8 +26,8 @@ pub struct LastKnown {
 }
 
 /// Remembers the members between samples, so that the given endpoints are needed only at first.
-#[derive(Default)]
-pub struct Sampler {
+#[derive(Clone, Default)]
+pub struct Roster {
     /// The latest member list.
     listed: Option<Vec<pb::Member>>,
     /// The given endpoints that have led to a listed member in any sample.
@@ -37,6 +38,83 @@ pub struct Sampler {
     /// Equal IDs do not identify the cluster. After a port-forward has ended, the advertised
     /// `localhost:2379` may lead to a local server that was started with the same flags.
     fallbacks: BTreeSet<String>,
+}
+
+impl Roster {
+    /// Collects what [`gather::examine`] does, also if the given endpoints have since failed.
+    pub async fn examine(mut self, ctl: &Ctl) -> Diagnostics {
+        let started = Instant::now();
+        let diagnostics = self.query(ctl, Timeouts::of_doctor(ctl)).await;
+        gather::complete(ctl, diagnostics, started).await
+    }
+
+    /// Queries all members, and remembers them.
+    async fn query(&mut self, ctl: &Ctl, timeouts: Timeouts) -> Diagnostics {
+        let mut members = Vec::new();
+        if let Some(listed) = &self.listed {
+            members = gather::members_of(ctl, Some(listed), timeouts).await;
+        }
+
+        // Start again from the given endpoints if the list leads nowhere, as after a restore, or
+        // only to servers that may belong to another cluster.
+        let is_any_responding = members.iter().any(|member| member.state.is_ok());
+        if !is_any_responding || !self.is_given_cluster(ctl, &members) {
+            members = gather::discover(ctl, timeouts).await;
+        }
+
+        self.add_fallbacks(&members);
+        if let Some(newest) = gather::newest_list_of(&members) {
+            self.listed = Some(newest);
+        }
+
+        let is_given_a_member =
+            ctl.client.endpoints().iter().any(|given| self.member_aliases.contains(given));
+        let connection_flags = match is_given_a_member {
+            true => working_connection_flags(ctl, &members),
+            false => ctl.context.connection_flags.clone(),
+        };
+        self.drop_dead_aliases(ctl.client.endpoints(), &mut members);
+
+        Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) }
+    }
+
+    /// Returns whether a given endpoint or a fallback is among the `members` that have responded.
+    fn is_given_cluster(&self, ctl: &Ctl, members: &[Member]) -> bool {
+        let is_fallback =
+            |member: &Member| member.is_direct() && self.fallbacks.contains(&member.endpoint);
+        !have_given_endpoints_failed(ctl, members) || members.iter().any(is_fallback)
+    }
+
+    /// Remembers the endpoints that have responded, if each is the advertised URL of its member.
+    /// Otherwise the user may have a tunnel into a network where these URLs lead to other servers.
+    fn add_fallbacks(&mut self, members: &[Member]) {
+        let responding = || members.iter().filter(|member| member.is_direct());
+        if responding().all(|member| member.is_advertised) {
+            self.fallbacks.extend(responding().map(|member| member.endpoint.clone()));
+        }
+    }
+
+    /// Removes the `given` endpoints that have stopped responding, if the members are known without
+    /// them. A dead member would otherwise appear twice, also under an address such as localhost.
+    fn drop_dead_aliases(&mut self, given: &[String], members: &mut Vec<Member>) {
+        let is_dead_alias = |member: &Member| !member.is_listed && member.state.is_err();
+
+        for endpoint in given {
+            if !members.iter().any(|member| member.endpoint == *endpoint && !member.is_listed) {
+                self.member_aliases.insert(endpoint.clone());
+            }
+        }
+
+        if members.iter().any(|member| member.is_listed && member.state.is_ok()) {
+            members.retain(|m| !is_dead_alias(m) || !self.member_aliases.contains(&m.endpoint));
+        }
+    }
+}
+
+/// Takes samples, and keeps what the next one is compared with.
+#[derive(Default)]
+pub struct Sampler {
+    roster: Roster,
     /// When each member that is down was first seen to be.
     down_since: BTreeMap<u64, Instant>,
     history: HistoryScan,
@@ -78,39 +156,20 @@ impl HistoryScan {
 impl Sampler {
     /// Queries all members. Unlike the doctor, this compares no hashes.
     pub async fn sample(&mut self, ctl: &Ctl) -> Diagnostics {
-        let mut members = Vec::new();
-        if let Some(listed) = &self.listed {
-            members = gather::members_of(ctl, Some(listed)).await;
-        }
+        let mut diagnostics = self.roster.query(ctl, Timeouts::of_sample(ctl)).await;
+        self.time_outages(&mut diagnostics.members);
+        self.set_baselines(&mut diagnostics.members);
 
-        // Start again from the given endpoints if the list leads nowhere, as after a restore, or
-        // only to servers that may belong to another cluster.
-        let is_any_responding = members.iter().any(|member| member.state.is_ok());
-        if !is_any_responding || !self.is_given_cluster(ctl, &members) {
-            members = gather::members(ctl).await;
-        }
-
-        self.add_fallbacks(&members);
-        if let Some(newest) = gather::newest_list_of(&members) {
-            self.listed = Some(newest);
-        }
-
-        let is_given_a_member =
-            ctl.client.endpoints().iter().any(|given| self.member_aliases.contains(given));
-        let connection_flags = match is_given_a_member {
-            true => working_connection_flags(ctl, &members),
-            false => ctl.context.connection_flags.clone(),
-        };
-        self.drop_dead_aliases(ctl.client.endpoints(), &mut members);
-        self.time_outages(&mut members);
-        self.set_baselines(&mut members);
-
-        let mut diagnostics = Diagnostics { connection_flags, ..Diagnostics::new(ctl, members) };
         diagnostics.stored = self.history.poll(ctl, &diagnostics);
         if diagnostics.has_status() {
             self.last_known = Some((Instant::now(), diagnostics.clone()));
         }
         diagnostics
+    }
+
+    /// Returns a copy of what the samples have shown about the members' addresses.
+    pub fn roster(&self) -> Roster {
+        self.roster.clone()
     }
 
     /// Returns the last known state, if no member has returned its status in the `current` sample.
@@ -124,46 +183,12 @@ impl Sampler {
         let age_ms = age.as_millis() as u64;
 
         for member in &mut diagnostics.members {
-            for event in member.inspection.iter_mut().flat_map(|report| &mut report.events) {
-                event.age_ms += age_ms;
-            }
+            member.advance_ages(at + age);
             if let Liveness::Disconnected(Some(outage)) = &mut member.liveness {
                 outage.duration_ms += age_ms;
             }
         }
         Some(LastKnown { age, diagnostics })
-    }
-
-    /// Returns whether a given endpoint or a fallback is among the `members` that have responded.
-    fn is_given_cluster(&self, ctl: &Ctl, members: &[Member]) -> bool {
-        let is_fallback =
-            |member: &Member| member.is_direct() && self.fallbacks.contains(&member.endpoint);
-        !have_given_endpoints_failed(ctl, members) || members.iter().any(is_fallback)
-    }
-
-    /// Remembers the endpoints that have responded, if each is the advertised URL of its member.
-    /// Otherwise the user may have a tunnel into a network where these URLs lead to other servers.
-    fn add_fallbacks(&mut self, members: &[Member]) {
-        let responding = || members.iter().filter(|member| member.is_direct());
-        if responding().all(|member| member.is_advertised) {
-            self.fallbacks.extend(responding().map(|member| member.endpoint.clone()));
-        }
-    }
-
-    /// Removes the `given` endpoints that have stopped responding, if the members are known without
-    /// them. A dead member would otherwise appear twice, also under an address such as localhost.
-    fn drop_dead_aliases(&mut self, given: &[String], members: &mut Vec<Member>) {
-        let is_dead_alias = |member: &Member| !member.is_listed && member.state.is_err();
-
-        for endpoint in given {
-            if !members.iter().any(|member| member.endpoint == *endpoint && !member.is_listed) {
-                self.member_aliases.insert(endpoint.clone());
-            }
-        }
-
-        if members.iter().any(|member| member.is_listed && member.state.is_ok()) {
-            members.retain(|m| !is_dead_alias(m) || !self.member_aliases.contains(&m.endpoint));
-        }
     }
 
     fn set_baselines(&mut self, members: &mut [Member]) {

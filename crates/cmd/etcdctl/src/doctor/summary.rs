@@ -39,7 +39,7 @@ impl Diagnostics {
     }
 
     /// Returns the listed members, or all endpoints if there is no list.
-    pub(super) fn current(&self) -> impl Iterator<Item = &Member> {
+    pub fn current(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.is_listed || !self.is_listed)
     }
 

@@ -48,7 +48,10 @@ pub async fn overview(console: &Console) -> Value {
     if let Some(sample) = &monitor.last
         && sample.at.elapsed() < SAMPLE_REUSE
     {
-        return sample.overview.clone();
+        // The page adds this to the ages of events and outages.
+        let mut overview = sample.overview.clone();
+        overview["sampleAgeMs"] = json!(sample.at.elapsed().as_millis() as u64);
+        return overview;
     }
 
     let given = console.client.endpoints();
@@ -130,6 +133,7 @@ fn summarize(
     json!({
         "availability": {"text": text, "tone": tone},
         "lastKnown": last_known.map(|last| json!({"ageMs": last.age.as_millis() as u64})),
+        "sampleAgeMs": 0,
         "writable": console.is_writable,
         "isStale": console.is_leaderless.load(Ordering::Relaxed),
         "id": states(members).next().map(|state| format!("{:x}", state.cluster)),
@@ -196,6 +200,7 @@ fn describe(member: &Member, committed: u64) -> Value {
         "condition": member.condition(),
         "isStalled": member.stall.is_some(),
         "downMs": member.outage().map(|outage| outage.duration_ms),
+        "isDownLonger": member.outage().is_some_and(|outage| outage.is_lower_bound),
         "isRelayed": member.direct_error.is_some(),
         "server": member.server(),
         "hasMetrics": member.scrape.is_ok(),
@@ -248,10 +253,22 @@ fn describe_findings(findings: &[Finding]) -> Vec<Value> {
     doctor::once_each(findings).into_iter().map(describe).collect()
 }
 
-/// Runs all checks of `etcdctl check doctor`.
+/// Runs all checks of `etcdctl check doctor` on the members that the overview shows.
 pub async fn full_check(console: &Console) -> Value {
-    let diagnostics = doctor::examine(&console.ctl).await;
-    json!({"findings": describe_findings(&doctor::diagnose(&diagnostics))})
+    // The check works on a copy, because samples must continue while it reads the databases.
+    let roster = console.monitor.lock().await.sampler.roster();
+    let diagnostics = roster.examine(&console.ctl).await;
+
+    let names = |is_hashed: bool| {
+        let members = diagnostics.current().filter(|member| member.hash.is_some() == is_hashed);
+        Vec::from_iter(members.map(Member::display_name))
+    };
+    json!({
+        "findings": describe_findings(&doctor::diagnose(&diagnostics)),
+        "hasStatus": diagnostics.has_status(),
+        "hashed": names(true),
+        "unhashed": names(false),
+    })
 }
 
 fn usage_report(members: &[Member]) -> Option<Value> {
