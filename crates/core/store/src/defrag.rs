@@ -105,6 +105,11 @@ impl Defragment {
         }
     }
 
+    /// Returns the size of the copy so far, in bytes.
+    pub fn copied_bytes(&self) -> u64 {
+        self.copy.as_ref().map_or(0, Db::in_use_bytes)
+    }
+
     /// Returns whether the copy has replaced the backend file.
     pub fn is_done(&self) -> bool {
         self.is_done

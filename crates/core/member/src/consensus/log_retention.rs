@@ -93,10 +93,8 @@ impl<T> Member<T> {
         };
 
         // A running defragmentation has already taken a part of its space.
-        let copy_bytes = match self.is_defragmenting() {
-            true => 0,
-            false => self.apply.status().size_in_use.unsigned_abs(),
-        };
+        let size_in_use = self.apply.status().size_in_use.unsigned_abs();
+        let copy_bytes = size_in_use.saturating_sub(self.writer.copied_bytes());
 
         self.config.tuning.log_retention == LogRetention::ExtraSegments
             && self.leader_term.is_some()
@@ -156,7 +154,10 @@ impl<T> Member<T> {
         }
 
         // A conf change is applied only when it is durable, so none lies between the two indexes.
-        let index = self.applied.index().min(self.raft.stable_index()?);
+        let mut index = self.applied.index().min(self.raft.stable_index()?);
+        if failpoint::mutant!("evictionBeforeDurable") {
+            index = self.applied.index();
+        }
 
         let has_v2_entries = (storage.first_index()..index).contains(&self.versions.last_v2_index);
         let due_index = storage.snapshot().metadata.index + self.config.release_entries;

@@ -63,6 +63,8 @@ pub struct BackendWriter<T> {
     serving: FlushWaiters<T>,
     /// The running defragmentation, while it is between two steps.
     defragment: Option<Box<Defragment>>,
+    /// Size in bytes of its copy after the last finished step.
+    copied_bytes: u64,
     /// Index of the last entry covered by a finished or running flush.
     frozen_index: LogIndex,
     last_flush_ms: u64,
@@ -77,6 +79,7 @@ impl<T> BackendWriter<T> {
             queued: FlushWaiters::default(),
             serving: FlushWaiters::default(),
             defragment: None,
+            copied_bytes: 0,
             frozen_index: LogIndex(0),
             last_flush_ms: now_ms,
             retry_at_ms: None,
@@ -203,11 +206,18 @@ impl<T> BackendWriter<T> {
 
     /// Keeps an unfinished defragmentation for the next flush.
     pub fn continue_defragment(&mut self, defragment: Box<Defragment>) {
+        self.copied_bytes = defragment.copied_bytes();
         self.defragment = Some(defragment);
+    }
+
+    /// Returns the disk space that a running defragmentation has already taken, in bytes.
+    pub fn copied_bytes(&self) -> u64 {
+        self.copied_bytes
     }
 
     /// Removes the requests of the defragmentation that has ended.
     pub fn end_defragment(&mut self) -> Vec<T> {
+        self.copied_bytes = 0;
         mem::take(&mut self.serving.defragments)
     }
 
@@ -215,6 +225,7 @@ impl<T> BackendWriter<T> {
     pub fn cancel_defragment(&mut self) {
         if let Some(mut defragment) = self.defragment.take() {
             defragment.cancel();
+            self.copied_bytes = 0;
             self.queued.defragments.append(&mut self.serving.defragments);
         }
     }

@@ -60,6 +60,13 @@ fn purge(cluster: &mut Cluster) {
     }
 }
 
+/// Returns the size of the copy that member 1 is writing for a defragmentation.
+fn copied_bytes(cluster: &mut Cluster) -> u64 {
+    let disk = &cluster.node(1).disk;
+    let copy = disk.list().into_iter().find(|path| path.ends_with("db.tmp.defrag"));
+    copy.map_or(0, |path| disk.read_whole(&path).unwrap().len() as u64)
+}
+
 /// Reconnects all members, and returns how many database snapshots they need to catch up.
 fn catch_up(cluster: &mut Cluster) -> usize {
     cluster.isolated.clear();
@@ -171,14 +178,14 @@ fn segments_are_not_kept_in_the_space_that_a_defragmentation_needs() {
     let mut cluster = start(LogRetention::ExtraSegments);
     write(&mut cluster, 1, 9000);
     cluster.isolated.insert(3);
-    write(&mut cluster, 1, 2000);
+    write(&mut cluster, 1, 2050);
     purge(&mut cluster);
     let retained = cluster.wal_segments(1).len();
 
     // The database takes 3.7 MB, and the retained segments 0.8 MB.
     cluster.node(1).disk.inject(disk::Fault::Full(3_400_000));
-    write(&mut cluster, 1, 50);
-    purge(&mut cluster);
+    cluster.submit(1, Request::Defragment(pb::DefragmentRequest {}));
+    cluster.advance(PURGE_INTERVAL_MS);
 
     assert!(cluster.wal_segments(1).len() < retained / 2, "{retained}");
 }
@@ -186,16 +193,17 @@ fn segments_are_not_kept_in_the_space_that_a_defragmentation_needs() {
 #[test]
 fn segments_are_kept_while_a_defragmentation_uses_its_space() {
     let mut cluster = start(LogRetention::ExtraSegments);
-    write(&mut cluster, 1, 9000);
+    write(&mut cluster, 1, 14_000);
     cluster.isolated.insert(3);
     write(&mut cluster, 1, 2000);
     purge(&mut cluster);
 
-    // Less than the database's 3.7 MB is free, as if a part of the copy had been written.
+    // The copy fits, but its first step leaves less free than the database's 5.5 MB.
+    cluster.node(1).disk.inject(disk::Fault::Full(8_000_000));
     cluster.submit(1, Request::Defragment(pb::DefragmentRequest {}));
-    cluster.node(1).disk.inject(disk::Fault::Full(3_400_000));
-    for _ in 0..2 * CATCHUP_ENTRIES {
-        cluster.put(1, "k");
+    while copied_bytes(&mut cluster) < 3_000_000 {
+        assert!(cluster.run_flush_job(1));
+        cluster.advance(TICK_MS);
     }
     cluster.advance(PURGE_INTERVAL_MS);
     assert!(cluster.node(1).member.is_defragmenting());
