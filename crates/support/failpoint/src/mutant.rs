@@ -43,6 +43,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("flushChecksIndexOnly", "a flush takes a replaced entry in the WAL for the applied one"),
     ("sideFileBeforeDurable", "a side file describes entries that are not durable in the WAL"),
     ("confChangeBeforeDurable", "a conf change is applied before it is durable in the local WAL"),
+    ("evictionBeforeDurable", "the log is compacted up to an entry that is not durable"),
+    ("applyAheadUnbounded", "apply runs ahead of the WAL without a bound on memory"),
     ("replicaAppliesAhead", "a replica serves entries that it can lose in a crash"),
     ("applyAcrossSnapshot", "entries are applied before the raft snapshot that precedes them"),
     ("logSyncSkipped", "the WAL is not synced"),

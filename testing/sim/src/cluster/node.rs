@@ -94,6 +94,8 @@ pub struct Process {
     /// Tasks waiting for the WAL writer to become idle.
     pub queued_wal_tasks: Vec<WalTask>,
     pub is_writing_wal: bool,
+    /// The first index that each step has appended to the log.
+    pub append_starts: BTreeSet<u64>,
     /// Time at which the latest WAL write began.
     pub wal_started_us: u64,
     /// The job that the apply thread is working on.
@@ -280,6 +282,7 @@ impl Node {
             busy: false,
             queued_wal_tasks: Vec::new(),
             is_writing_wal: false,
+            append_starts: BTreeSet::new(),
             wal_started_us: 0,
             apply_job: None,
             tokens: TokenChecker::new(),

@@ -467,6 +467,8 @@ impl World {
 
     /// Checks the effects of a completed step and makes them visible.
     pub(super) fn finish_step(&mut self, id: u64, effects: Effects) -> Result<(), String> {
+        self.check_distance_from_wal(id, &effects.wal_tasks)?;
+
         let now_us = self.queue.now_us();
         let incarnation = self.nodes[&id].incarnation;
         let process = self
@@ -482,6 +484,7 @@ impl World {
         let applied_index = process.member.applied().index();
         self.raft_checker.check_state(id, process.member.raft(), applied_index.0)?;
         self.check_replica_leader(id)?;
+        self.check_compacted_log(id)?;
 
         // The raft checker learns of a new leader only when that leader sends a message.
         let leaders_before = self.raft_checker.leaders();

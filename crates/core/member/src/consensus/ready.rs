@@ -186,6 +186,10 @@ impl<T> Member<T> {
             return false;
         }
 
+        if failpoint::mutant!("applyAheadUnbounded") {
+            return true;
+        }
+
         let max_bytes = self.config.max_unwritten_bytes / APPLY_AHEAD_DIVISOR;
         self.space.wal_inflight_bytes() <= max_bytes as u64
     }

@@ -214,9 +214,12 @@ pub fn can_read_directly(
         Request::MemberList(list) => !list.linearizable,
         _ => return false,
     };
+    if failpoint::mutant!("fastPathUnconditional") {
+        return true;
+    }
 
     let is_current = can_skip_read_index && !matches!(principal, Principal::Member);
-    is_serializable || is_current || failpoint::mutant!("fastPathUnconditional")
+    is_serializable || is_current
 }
 
 /// Returns whether the response comes from local state alone. Such a request must wait until a

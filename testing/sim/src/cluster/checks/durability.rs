@@ -4,6 +4,7 @@
 use crate::cluster::world::World;
 use api::Term;
 use disk::SimDisk;
+use member::WalTask;
 use std::path::PathBuf;
 
 /// Checks that no WAL data exists only in the page cache, because a restarted member treats its
@@ -38,6 +39,52 @@ fn segments(disk: &SimDisk) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 impl World {
+    /// Checks that member `id` has compacted its log only up to a committed entry. While it applies
+    /// ahead, its disk can still hold an older term's entry at an applied index.
+    pub(in crate::cluster) fn check_compacted_log(&mut self, id: u64) -> Result<(), String> {
+        let metadata = &self.process(id).member.raft().storage().snapshot().metadata;
+        let index = metadata.index.0;
+        let term = metadata.term;
+
+        match self.history.at(index) {
+            Some(committed) if committed.entry.term != term => Err(format!(
+                "{id:x} compacted its log up to entry {index} of term {term}, which is not committed"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that member `id` has applied no append that arrived while more than a quarter of the
+    /// limit on unflushed changes was waiting for its WAL. `tasks` are those of its latest step.
+    pub(in crate::cluster) fn check_distance_from_wal(
+        &mut self,
+        id: u64,
+        tasks: &[WalTask],
+    ) -> Result<(), String> {
+        let first_appended = tasks.iter().filter_map(|task| match task {
+            WalTask::Append(message) => message.entries.first().map(|entry| entry.index.0),
+            _ => None,
+        });
+
+        let process = self.process(id);
+        if let Some(first) = first_appended.min() {
+            process.append_starts.split_off(&first);
+            process.append_starts.insert(first);
+        }
+        let applied = process.member.applied().index().0;
+        let Some(&start) = process.append_starts.range(..=applied).next_back() else {
+            return Ok(());
+        };
+
+        let waiting = self.nodes[&id].shadow.synced() + 1..start;
+        let waiting = waiting.filter_map(|index| self.history.at(index));
+        let bytes: usize = waiting.map(|committed| committed.entry.data.len()).sum();
+        if bytes > self.plan.unflushed_bytes / 4 {
+            return Err(format!("{id:x} applied entry {start} with {bytes} bytes not in its WAL"));
+        }
+        Ok(())
+    }
+
     /// Checks that the acknowledged entry at `index` is durable on a majority of voters.
     pub(in crate::cluster) fn check_quorum(&mut self, index: u64) -> Result<(), String> {
         let term = self.history.at(index).map_or(Term(0), |committed| committed.entry.term);
