@@ -34,7 +34,7 @@ pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String,
     } else if diagnostics.current().all(Member::has_served_read) {
         // A member with a hung disk serves until it is too far ahead of that disk.
         (
-            format!("Clients can read and write, but writes through {failing} may hang."),
+            format!("Clients can read and write, but writes through {failing} may fail."),
             Some(Warning),
         )
     } else {
@@ -48,7 +48,9 @@ fn fails_requests(member: &Member) -> bool {
 
 fn fails_writes(member: &Member) -> bool {
     let is_stalled = member.metric("oxetcd_server_stalled").is_some_and(|causes| causes > 0.0);
-    is_stalled || fails_requests(member) || !member.is_running()
+    let is_blocked_by_audit = member.metric("oxetcd_audit_stalled") == Some(1.0)
+        && member.metric("oxetcd_audit_blocking") == Some(1.0);
+    is_stalled || is_blocked_by_audit || fails_requests(member) || !member.is_running()
 }
 
 /// Returns the sentence for a cluster in which no read has succeeded.
@@ -81,8 +83,6 @@ fn obstacle(diagnostics: &Diagnostics, findings: &[Finding]) -> Option<&'static 
         Some("Clients can read and delete, but cannot write, because of a NOSPACE alarm.")
     } else if is_critical("disk-full") {
         Some("Clients can read, but writes may fail, because a disk is full.")
-    } else if is_critical("audit") {
-        Some("Reads and writes may fail, because an audit log is stalled.")
     } else {
         None
     }

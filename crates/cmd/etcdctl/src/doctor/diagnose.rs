@@ -1870,9 +1870,12 @@ mod tests {
     #[test]
     fn first_sentence_says_whether_clients_can_read_and_write() {
         type InjectFault = fn(&mut Diagnostics);
-        let table: [(&str, InjectFault); 9] = [
+        let table: [(&str, InjectFault); 10] = [
             ("can read and write.", |_| {}),
-            ("but writes through m2 may hang.", |d| export(d, 0, &stalled(2, "wal"))),
+            ("but writes through m1 may fail.", |d| {
+                export(d, 0, "oxetcd_audit_stalled 1\noxetcd_audit_blocking 1");
+            }),
+            ("but writes through m2 may fail.", |d| export(d, 0, &stalled(2, "wal"))),
             ("but not through m2.", |d| d.members[1].probe = Some(Err("timed out".into()))),
             ("can read, but cannot write", |d| {
                 let stalls = [2, 3].map(|id| stalled(id, "wal")).concat();

@@ -121,7 +121,7 @@ fn check_audit_log(member: &Member, findings: &mut Vec<Finding>) {
         };
 
         let problem = format!("its audit log cannot be written, so {effect}");
-        let remedy = "free space on the disk of --audit-log-path; the member's log has the error";
+        let remedy = "check whether the disk of --audit-log-path is full or hangs";
         findings.push(member.finding(severity, "audit", problem, remedy));
     }
 
