@@ -310,9 +310,11 @@ fn member_row(member: &Member, interval: Option<Interval<'_>>) -> Vec<Cell> {
 fn event_log_table(members: &[Member]) -> Table {
     let row = |entry: event_log::Entry<'_>| {
         let style = if entry.event.is_fault { WARNING } else { Style::new() };
+        let age_text = age(entry.event.age_ms as f64);
+        let bound = if entry.is_lower_bound { ">" } else { "" };
         vec![
             Cell::text(&entry.event.text).styled(style),
-            Cell::number(entry.event.age_ms as f64, age),
+            Cell::number(entry.event.age_ms as f64, |_| format!("{bound}{age_text}")),
             Cell::text(entry.observers().join(",")),
         ]
     };
