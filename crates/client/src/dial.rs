@@ -429,7 +429,10 @@ where
     let Some(tls_client) = tls_client else { return Ok(Box::new(stream)) };
 
     #[cfg(not(feature = "tls"))]
-    match (*tls_client, address) {}
+    {
+        let _ = address;
+        match *tls_client {}
+    }
     #[cfg(feature = "tls")]
     match tls_client.handshake(address.server_name(), stream).await {
         Ok(stream) => Ok(Box::new(stream)),
