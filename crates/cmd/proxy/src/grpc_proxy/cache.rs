@@ -44,8 +44,8 @@ struct State {
     /// Cache keys by the logical time of their last use. The first entry is the least recently used
     /// and is evicted next.
     lru: BTreeMap<u64, Key>,
-    /// The entries that a write can invalidate, each with the first key that it has read. Those of a
-    /// single key are found by that key, and only the others are compared with every write.
+    /// The entries that a write can invalidate, each with the first key that it has read. Those of
+    /// a single key are found by that key, and only the others are compared with every write.
     points: BTreeSet<(Bytes, Key)>,
     ranges: BTreeSet<(Bytes, Key)>,
     clock: u64,

@@ -514,7 +514,7 @@ impl Runner {
             self.poll_interval_ms =
                 if has_consumed { 1 } else { (2 * self.poll_interval_ms).min(POLL_INTERVAL_MS) };
 
-            // Rate-limit ticks, because each one visits all busy streams, and there may be thousands.
+            // Rate-limit ticks, because each one visits all busy streams.
             let now_ms = self.clock.now_ms();
             if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
                 self.last_tick_ms = now_ms;
