@@ -311,6 +311,11 @@ impl Page {
         u64_at(&self.bytes, HEADER + i * ELEMENT + 8)
     }
 
+    /// Prepares a search of a page that has not been read recently.
+    pub fn preload(&self) {
+        crate::preload(&self.bytes);
+    }
+
     /// Returns `Ok` with the index of the key, or `Err` with its insertion position.
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let mut low = 0;

@@ -156,7 +156,11 @@ impl View {
             Root::Inline(page) => page.clone(),
         };
 
-        for _ in 0..DEPTH_MAX {
+        for depth in 0..DEPTH_MAX {
+            // Every lookup reads the root, so it is in the CPU's cache.
+            if depth > 0 {
+                page.preload();
+            }
             if page.is_leaf() {
                 return Ok(page.search(key).ok().map(|i| (page.value(i), page.flags(i))));
             }

@@ -538,6 +538,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
         loop {
             match node {
                 Node::Leaf(leaf) => {
+                    leaf.keys.preload();
                     return leaf.keys.search(key).ok().map(|at| leaf.values.get(at));
                 }
                 Node::Inner(inner) => node = inner.children.get(inner.find(key)),

@@ -33,6 +33,9 @@ pub trait Keys: Clone + Debug + Default {
     fn split_off(&mut self, at: usize) -> Self;
     fn append(&mut self, greater: &Self);
 
+    /// Prepares a search of keys that have not been read recently.
+    fn preload(&self) {}
+
     /// Returns `Ok` with the index of the key, or `Err` with its insertion position.
     fn search(&self, key: &Self::Key) -> Result<usize, usize> {
         let mut from = 0;
@@ -138,6 +141,11 @@ impl Keys for Strings {
         // An empty slot stands for a long key if there is one, and otherwise for the empty key.
         let inline = &self.bytes[self.start(at)..self.ends[at]];
         if inline.is_empty() { self.get_long(at).unwrap_or_default() } else { inline }
+    }
+
+    fn preload(&self) {
+        bolt::preload(&self.ends);
+        bolt::preload(&self.bytes);
     }
 
     fn insert_shared(this: &mut Arc<Self>, at: usize, key: &[u8]) {
