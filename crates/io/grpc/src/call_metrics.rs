@@ -1,7 +1,7 @@
 //! Reports the progress of a call to the metrics and to its tracing span.
 
 use crate::spans::{CallTracer, Span, SpanOrigin};
-use crate::usage::UsageMeter;
+use crate::usage::{Credentials, UsageMeter};
 use metrics::CallRecorder;
 use std::sync::Arc;
 use tonic::{Code, Status};
@@ -18,6 +18,7 @@ pub(crate) struct CallMetrics {
 struct Observers {
     span: Option<Arc<dyn Span>>,
     meter: Option<UsageMeter>,
+    credentials: Option<Credentials>,
 }
 
 impl CallMetrics {
@@ -38,6 +39,15 @@ impl CallMetrics {
     /// Counts the call's traffic for the Usage service.
     pub fn set_meter(&mut self, meter: UsageMeter) {
         self.observers.get_or_insert_default().meter = Some(meter);
+    }
+
+    /// Keeps the caller's credentials, in case the call is slow and its user must be logged.
+    pub fn set_credentials(&mut self, credentials: Credentials) {
+        self.observers.get_or_insert_default().credentials = Some(credentials);
+    }
+
+    pub fn credentials(&self) -> Option<&Credentials> {
+        self.observers.as_ref()?.credentials.as_ref()
     }
 
     pub fn meter(&mut self) -> Option<&mut UsageMeter> {

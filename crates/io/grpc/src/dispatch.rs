@@ -18,7 +18,7 @@ use crate::serve::{Diagnostics, Limits, Protocols};
 use crate::services::{Services, status};
 use crate::slow_log::LogRecord;
 use crate::spans::SpanOrigin;
-use crate::usage::UsageMeter;
+use crate::usage::{Credentials, UsageMeter};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -254,6 +254,12 @@ fn admit<M: MemberApi, B>(
         has_deadline: timeout.is_some(),
         ..fields.caller()
     };
+
+    if let (Some(credentials), Some(call_metrics)) = (Credentials::of(&caller), &mut call_metrics)
+        && !method.kind.is_stream()
+    {
+        call_metrics.set_credentials(credentials);
+    }
 
     // A stream always gets a meter, because counting may start while it is open.
     if let (Some(usage), Some(call_metrics)) = (server.services.member.usage(), &mut call_metrics)

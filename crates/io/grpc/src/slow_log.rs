@@ -83,6 +83,7 @@ impl LogRecord {
     pub fn log(
         &self,
         call_metrics: &CallMetrics,
+        user: impl FnOnce() -> Option<String>,
         slow: Duration,
         bytes: Option<u64>,
     ) -> Option<SlowRequest> {
@@ -95,17 +96,14 @@ impl LogRecord {
         let method = call_metrics.recorder.method().path();
         let stats = request_stats(&method, &self.request, self.summary);
 
-        self.write_line(&method, &stats, elapsed, bytes);
+        let user = user();
+        self.write_line(&method, user.as_deref(), &stats, elapsed, bytes);
         if !is_slow {
             return None;
         }
 
-        let client = match call_metrics.client() {
-            Some(client) => client.to_owned(),
-            None => client_name(None, self.remote.as_deref()),
-        };
         Some(SlowRequest {
-            client,
+            client: client_name(user, self.remote.as_deref()),
             method: call_metrics.recorder.method().method.to_owned(),
             request: stats.content,
             duration_ms: elapsed.as_millis() as u64,
@@ -118,6 +116,7 @@ impl LogRecord {
     fn write_line(
         &self,
         method: &str,
+        user: Option<&str>,
         stats: &RequestStats,
         elapsed: Duration,
         bytes: Option<u64>,
@@ -142,6 +141,7 @@ impl LogRecord {
                     "start time" = start,
                     "time spent" = spent,
                     "remote" = remote,
+                    "user" = user,
                     "response type" = method,
                     "request count" = stats.request_count,
                     "request size" = stats.request_size,

@@ -101,6 +101,23 @@ fn log_names_who_did_what_but_holds_no_secret() {
 }
 
 #[test]
+fn slow_request_has_its_user_in_the_log_and_its_duration_in_the_audit_log() {
+    let dir = TempDir::new("audit-slow");
+    let (server, etcdctl) = start(&dir, &["--warning-unary-request-duration=1ns"]);
+    enable_auth(&etcdctl);
+    as_user(&etcdctl, "alice").ok("put /t/alice/k v");
+
+    let is_put = |line: &&str| line.contains("request stats") && line.contains("KV/Put");
+    let line = wait_until("the line", || server.log().lines().find(is_put).map(str::to_owned));
+    assert!(line.contains(r#""user":"alice""#), "{line}");
+    server.stop();
+
+    let lines = all_lines(&dir);
+    let puts = matching(&lines, &json!({"method": "Put"}));
+    assert!(puts[0]["duration_us"].as_u64().is_some_and(|us| us > 0), "{puts:?}");
+}
+
+#[test]
 fn log_has_the_names_of_the_client_certificate() {
     let dir = TempDir::new("audit-tls");
     let (server, etcdctl) = start_with_tls(launch(&dir), dir.path(), &billing());

@@ -115,6 +115,8 @@ pub struct Record {
     pub revision: Option<i64>,
     /// Whether this record reports the change that created `revision`.
     pub changed: bool,
+    /// Time from the request's authentication to its end, in microseconds.
+    pub duration_us: Option<u64>,
     pub(super) method: &'static str,
     pub(super) user: Option<String>,
     pub(super) origin: Option<Arc<Origin>>,
@@ -604,6 +606,9 @@ impl Serialize for Line<'_> {
         }
 
         self.serialize_outcome(&mut map)?;
+        if let Some(duration_us) = record.duration_us {
+            map.serialize_entry("duration_us", &duration_us)?;
+        }
         map.end()
     }
 }

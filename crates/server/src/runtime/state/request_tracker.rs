@@ -13,6 +13,7 @@ use member::{Outcome, Principal};
 use pb::watch_request::RequestUnion;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Instant;
 
 /// The features that follow each request from its admission to its end.
 pub struct Tracking {
@@ -41,6 +42,7 @@ pub struct Tracker {
     tracking: Arc<Tracking>,
     permit: Option<Permit>,
     record: Option<Record>,
+    started: Instant,
     /// Whether a blocking audit log has admitted the request, and so must not drop its line.
     is_line_required: bool,
 }
@@ -55,7 +57,13 @@ impl Tracker {
     /// Starts to track a request. `record` is called only if there is an audit log.
     pub fn new(tracking: &Arc<Tracking>, record: impl FnOnce() -> Record) -> Tracker {
         let record = tracking.audit.is_some().then(record);
-        Tracker { tracking: tracking.clone(), permit: None, record, is_line_required: false }
+        Tracker {
+            tracking: tracking.clone(),
+            permit: None,
+            record,
+            started: Instant::now(),
+            is_line_required: false,
+        }
     }
 
     /// Checks the request against the limits, and keeps its permit.
@@ -148,7 +156,8 @@ impl Drop for Tracker {
         if let (Some(limits), Some(permit)) = (&self.tracking.tenant_limits, self.permit.take()) {
             limits.release(&self.tracking.applied, permit);
         }
-        if let (Some(log), Some(record)) = (&self.tracking.audit, self.record.take()) {
+        if let (Some(log), Some(mut record)) = (&self.tracking.audit, self.record.take()) {
+            record.duration_us = self.started.elapsed().as_micros().try_into().ok();
             log.append(record, self.is_line_required);
         }
     }
