@@ -5,7 +5,6 @@ use super::Severity::{self, Critical, Note, Warning};
 use super::{Diagnostics, Finding, Member, Scrape, State, progress, reachability, space, trust};
 use crate::hints;
 use crate::text::{age, shell_quoted, size};
-use api::pb::oxetcdpb::PeerProcess;
 use member::Tally;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,7 +76,7 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
 
     findings.extend(slow_disks(diagnostics));
     check_versions(diagnostics, &mut findings);
-    findings.extend(migration(diagnostics));
+    findings.extend(super::migration::check(diagnostics));
     check_hashes(diagnostics, &mut findings);
     check_revisions(diagnostics, &mut findings);
     check_cluster_size(diagnostics, &mut findings);
@@ -917,25 +916,6 @@ fn check_versions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             "replace the etcd binaries one member at a time, or run etcdctl downgrade cancel";
         findings.push(cluster_finding(Note, "downgrade", problem, remedy));
     }
-}
-
-/// Reports a cluster that has both Go etcd and oxetcd members. Their versions may be equal.
-fn migration(diagnostics: &Diagnostics) -> Option<Finding> {
-    let members = || diagnostics.members.iter();
-    let is_go = |member: &&Member| {
-        let mut links = members().filter_map(|peer| peer.link_to(member.id));
-        member.is_go() || links.any(|link| link.process() == PeerProcess::GoEtcd)
-    };
-
-    let go = names(members().filter(is_go));
-    let ours = names(members().filter(|member| is_oxetcd(member)));
-    if go.is_empty() || ours.is_empty() {
-        return None;
-    }
-
-    let problem = format!("Go etcd runs on {go}, and oxetcd on {ours}");
-    let remedy = "to finish the migration, replace one binary at a time, with the leader last";
-    Some(cluster_finding(Note, "migration", problem, remedy))
 }
 
 /// Members with the same compact revision, grouped by the hash of their data.
@@ -1858,6 +1838,25 @@ mod tests {
         let mut diagnostics = cluster(3);
         export(&mut diagnostics, 1, "oxetcd_disk_pending_sync_seconds 1.2");
         assert_eq!(finding_keys(&diagnostics), one(Warning, "disk", "m2"));
+    }
+
+    #[test]
+    fn last_member_of_an_older_go_release_keeps_the_easy_rollback() {
+        let remedy = |go_versions: &[&str]| {
+            let mut diagnostics = cluster(3);
+            export(&mut diagnostics, 2, "oxetcd_scrubs_total 0");
+            for (index, version) in go_versions.iter().enumerate() {
+                diagnostics.members[index].activity = None;
+                diagnostics.members[index].state.as_mut().unwrap().version = version.to_string();
+                export(&mut diagnostics, index, "etcd_server_version 1");
+            }
+            remedy_for(&diagnostics, "migration").unwrap()
+        };
+
+        assert!(remedy(&["3.6.14"]).starts_with("replace m1 only once you trust oxetcd"));
+        assert!(remedy(&["3.7.5", "3.6.14"]).starts_with("replace m2 only"));
+        assert!(remedy(&["3.7.5"]).starts_with("to finish"));
+        assert!(remedy(&["3.5.21", "3.5.21"]).starts_with("to finish"));
     }
 
     #[test]

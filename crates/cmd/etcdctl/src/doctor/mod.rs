@@ -18,6 +18,7 @@ mod backup;
 mod diagnose;
 pub mod event_log;
 mod gather;
+mod migration;
 mod placement;
 mod progress;
 mod reachability;
