@@ -154,10 +154,7 @@ impl<T> Member<T> {
         }
 
         // A conf change is applied only when it is durable, so none lies between the two indexes.
-        let mut index = self.applied.index().min(self.raft.stable_index()?);
-        if failpoint::mutant!("evictionBeforeDurable") {
-            index = self.applied.index();
-        }
+        let index = self.applied.index().min(self.raft.stable_index()?);
 
         let has_v2_entries = (storage.first_index()..index).contains(&self.versions.last_v2_index);
         let due_index = storage.snapshot().metadata.index + self.config.release_entries;
@@ -166,7 +163,11 @@ impl<T> Member<T> {
         }
 
         let conf_state = self.applied.conf_state().clone();
-        let metadata = SnapshotMetadata { index, term: storage.term(index)?, conf_state };
+        let mut metadata = SnapshotMetadata { index, term: storage.term(index)?, conf_state };
+        if failpoint::mutant!("evictionBeforeDurable") {
+            metadata.index = self.applied.index();
+            metadata.term = self.applied.term();
+        }
         Some(Snapshot { data: Bytes::new(), metadata })
     }
 

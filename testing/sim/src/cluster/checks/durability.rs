@@ -39,12 +39,15 @@ fn segments(disk: &SimDisk) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 impl World {
-    /// Checks that member `id` has compacted its log only up to a committed entry. While it applies
-    /// ahead, its disk can still hold an older term's entry at an applied index.
+    /// Checks that member `id` has compacted its log only up to a durable, committed entry. While it
+    /// applies ahead, its disk can lack an applied entry, or hold an older term's at that index.
     pub(in crate::cluster) fn check_compacted_log(&mut self, id: u64) -> Result<(), String> {
-        let metadata = &self.process(id).member.raft().storage().snapshot().metadata;
-        let index = metadata.index.0;
-        let term = metadata.term;
+        let durable_log = self.process(id).member.raft().storage();
+        let index = durable_log.snapshot().metadata.index.0;
+        let term = durable_log.snapshot().metadata.term;
+        if index > durable_log.last_index().0 {
+            return Err(format!("{id:x} compacted its log up to entry {index}, beyond its WAL"));
+        }
 
         match self.history.at(index) {
             Some(committed) if committed.entry.term != term => Err(format!(
