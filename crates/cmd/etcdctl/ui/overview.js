@@ -146,7 +146,7 @@ function describeCheck({ hasStatus, hashed, unhashed, problems, findings }) {
   if (!hasStatus) return "The check could not run, because no member returned its status.";
 
   const sentences = [];
-  if (hashed.length < 2) sentences.push("No data was compared, because that takes two voters.");
+  if (hashed.length < 2) sentences.push("No data was compared.");
   else sentences.push(`Compared the data of ${hashed.join(", ")}.`);
   if (unhashed.length > 0) sentences.push(`Did not read the data of ${unhashed.join(", ")}.`);
 

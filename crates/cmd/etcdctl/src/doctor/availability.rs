@@ -24,8 +24,12 @@ pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String,
 
     let failing = names(diagnostics.current().filter(|member| fails_writes(member)));
     let writers = || diagnostics.current().filter(|m| m.has_served_read() && !fails_writes(m));
+    let audited = names(writers().filter(|member| is_blocked_by_audit(member)));
 
-    if writers().next().is_none() {
+    if !audited.is_empty() {
+        // The log's filter decides which reads and writes those are.
+        (format!("Requests that the audit log records fail through {audited}."), Some(Critical))
+    } else if writers().next().is_none() {
         (format!("Clients can read, but cannot write through {failing}."), Some(Critical))
     } else if writers().all(|member| member.scrape.is_err()) {
         ("Clients can read; without /metrics, writes were not checked.".into(), Some(Warning))
@@ -46,11 +50,14 @@ fn fails_requests(member: &Member) -> bool {
     member.is_failing() || member.role() == "no leader" || is_leaderless_by_metrics(member)
 }
 
+fn is_blocked_by_audit(member: &Member) -> bool {
+    member.metric("oxetcd_audit_stalled") == Some(1.0)
+        && member.metric("oxetcd_audit_blocking") == Some(1.0)
+}
+
 fn fails_writes(member: &Member) -> bool {
     let is_stalled = member.metric("oxetcd_server_stalled").is_some_and(|causes| causes > 0.0);
-    let is_blocked_by_audit = member.metric("oxetcd_audit_stalled") == Some(1.0)
-        && member.metric("oxetcd_audit_blocking") == Some(1.0);
-    is_stalled || is_blocked_by_audit || fails_requests(member) || !member.is_running()
+    is_stalled || fails_requests(member) || !member.is_running()
 }
 
 /// Returns the sentence for a cluster in which no read has succeeded.

@@ -1871,7 +1871,7 @@ mod tests {
         type InjectFault = fn(&mut Diagnostics);
         let table: [(&str, InjectFault); 10] = [
             ("can read and write.", |_| {}),
-            ("but writes through m1 may fail.", |d| {
+            ("audit log records fail through m1.", |d| {
                 export(d, 0, "oxetcd_audit_stalled 1\noxetcd_audit_blocking 1");
             }),
             ("but writes through m2 may fail.", |d| export(d, 0, &stalled(2, "wal"))),

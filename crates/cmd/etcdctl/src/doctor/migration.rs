@@ -24,10 +24,14 @@ pub(super) fn check(diagnostics: &Diagnostics) -> Option<Finding> {
 
     let is_older = |version: &str| OLDER_RELEASES.iter().any(|older| version.starts_with(older));
     let older = states(diagnostics).filter(|(_, state)| is_older(&state.version));
+    let has_unknown = members().any(|member| member.state.is_err() && !is_oxetcd(member));
     let remedy = match Vec::from_iter(older)[..] {
+        _ if has_unknown => "reach all members first, because replacing the last one that runs Go \
+                             etcd 3.5 or 3.6 ends the rollback by a restart"
+            .into(),
         [(last, state)] => format!(
             "replace {} only once you trust oxetcd, because a rollback to Go etcd {} then needs \
-             etcdctl downgrade instead of a restart",
+             a downgrade instead of a restart",
             names([last]),
             state.version
         ),
