@@ -39,7 +39,7 @@ fn segments(disk: &SimDisk) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 impl World {
-    /// Checks that member `id` has compacted its log only up to a durable, committed entry. While it
+    /// Checks that member `id` compacts its log only up to a durable, committed entry. While it
     /// applies ahead, its disk can lack an applied entry, or hold an older term's at that index.
     pub(in crate::cluster) fn check_compacted_log(&mut self, id: u64) -> Result<(), String> {
         let durable_log = self.process(id).member.raft().storage();
