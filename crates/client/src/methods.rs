@@ -133,7 +133,7 @@ impl Client {
     /// use oxetcd_client::pb::oxetcdpb::SizeRequest;
     ///
     /// client.put("app/color", "blue").await?;
-    /// let sizes = client.send(SizeRequest { prefix: "app/".into() }).await?;
+    /// let sizes = client.send(SizeRequest { prefix: "app/".into(), depth: 1 }).await?;
     /// assert_eq!(sizes.children[0].name, "app/color");
     /// # Ok(()) });
     /// ```

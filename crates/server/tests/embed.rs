@@ -328,7 +328,7 @@ fn usage_service_counts_traffic_and_requires_root() {
         assert!(!format!("{report:?}").contains("hunter2"));
 
         root.delete("/a/c").await?;
-        let sizes = root.send(SizeRequest { prefix: "/a/".into() }).await?;
+        let sizes = root.send(SizeRequest { prefix: "/a/".into(), depth: 1 }).await?;
         let rows =
             sizes.total.iter().chain(&sizes.children).map(|row| {
                 (&row.name[..], row.keys, row.bytes / 10_000, row.history_bytes / 10_000)

@@ -201,6 +201,7 @@ const COMMANDS: &[Command] = &[
     ROLE,
     CHECK,
     Command { group: CLUSTER, ..crate::backup::COMMAND },
+    Command { group: CLUSTER, ..crate::du::COMMAND },
     Command {
         usage: "limits [NAME]",
         short: "Shows how much of each limit is used",

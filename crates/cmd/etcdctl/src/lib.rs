@@ -5,6 +5,7 @@
 //!   use `web` and `metrics` to read HTTP endpoints.
 //! * `ui` serves the web console. It shares `usage`, the merged traffic reports, with `top`.
 //! * `backup` has the commands for continuous backups.
+//! * `du` shows what fills the database.
 //! * `hints` explains a failure per endpoint and suggests a fix.
 //! * `globals` builds the client from flags and environment variables. `output` prints responses in
 //!   five formats.
@@ -25,6 +26,7 @@ mod commands;
 mod concurrency;
 mod doctor;
 pub mod documents;
+mod du;
 mod globals;
 mod hints;
 mod kv;

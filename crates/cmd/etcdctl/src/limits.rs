@@ -3,7 +3,6 @@
 use crate::doctor::{self, Member};
 use crate::globals::Ctl;
 use crate::hints;
-use crate::output::Format;
 use crate::text::{aligned, printable};
 use api::pb::oxetcdpb::{LimitUsage, LimitsResponse};
 use cli::{Call, Exit, print};
@@ -110,11 +109,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let name = call.args().first().map(|name| String::from_utf8_lossy(name).into_owned());
 
     let ctl = Ctl::open_quiet(call)?;
-    if !matches!(ctl.display.format, Format::Simple | Format::Table | Format::Json) {
-        return Err(Exit::feature(
-            "limits supports only the simple, table and json output formats",
-        ));
-    }
+    let is_json = ctl.display.is_json("limits")?;
 
     // The warnings already explain the endpoints that have failed.
     hints::suppress();
@@ -133,7 +128,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         }
     }
 
-    if ctl.display.format == Format::Json {
+    if is_json {
         let limits: Vec<Value> = rows.iter().map(to_json).collect();
         return print(format!("{}\n", json!({"limits": limits, "warnings": warnings})));
     }

@@ -4,7 +4,7 @@
 //!   `readdress`, `check` and `shadow` implement the commands listed in [`PROGRAM`].
 //! * [`dump`] implements the `etcd-dump-logs` program.
 //! * [`snapshot_status`] and [`snapshot_restore`] also back the two legacy `etcdctl snapshot`
-//!   commands.
+//!   commands. [`snapshot_sizes`] backs `etcdctl du --snapshot`.
 //!
 //! Invariants:
 //! * Any input file may be corrupted. Corruption produces an error that names the cause, never a
@@ -35,6 +35,7 @@ mod readdress;
 mod recover;
 mod restore;
 mod shadow;
+mod sizes;
 mod split;
 mod status;
 mod steps;
@@ -42,6 +43,7 @@ mod undo_repair;
 mod verify;
 
 pub use restore::{FLAGS as RESTORE_FLAGS, run as snapshot_restore};
+pub use sizes::snapshot_sizes;
 pub use status::run as snapshot_status;
 pub use steps::Steps;
 

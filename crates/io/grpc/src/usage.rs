@@ -4,7 +4,6 @@ use crate::Owner;
 use crate::member_api::{Caller, MemberApi};
 use crate::services::{Services, status};
 use api::pb::oxetcdpb as pb;
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use member::Request;
 use member::activity::{Activity, prefix_of};
@@ -37,8 +36,11 @@ pub trait UsageApi: Sync {
     ) -> BoxFuture<'_, Result<pb::Inspection, api::Error>>;
     /// Returns the limits and their use, without a header.
     fn limits(&self) -> BoxFuture<'_, Result<pb::LimitsResponse, api::Error>>;
-    /// Returns the stored bytes under `prefix`.
-    fn prefix_sizes(&self, prefix: Bytes) -> BoxFuture<'_, Result<pb::SizeResponse, api::Error>>;
+    /// Returns the stored bytes under a prefix.
+    fn prefix_sizes(
+        &self,
+        request: pb::SizeRequest,
+    ) -> BoxFuture<'_, Result<pb::SizeResponse, api::Error>>;
 }
 
 /// Shares a member's [`Activity`] between threads.
@@ -236,6 +238,6 @@ impl<M: MemberApi> Services<M> {
         request: pb::SizeRequest,
     ) -> Result<pb::SizeResponse, Status> {
         let (usage, _) = self.usage_for(caller).await?;
-        usage.prefix_sizes(request.prefix).await.map_err(|e| status(&e))
+        usage.prefix_sizes(request).await.map_err(|e| status(&e))
     }
 }

@@ -2,6 +2,7 @@
 
 mod command_lines;
 mod doctor;
+mod du;
 mod dump_logs;
 mod etcdctl;
 mod etcdctl_cluster;

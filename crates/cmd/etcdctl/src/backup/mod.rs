@@ -5,6 +5,8 @@ mod list;
 mod prefix;
 mod verify;
 
+pub use prefix::range;
+
 use archive::output::{self, DataDir};
 use archive::restore::{Backup, Choice, REVISION_LIMIT, Request, Restored, Target};
 use archive::{Error, names};

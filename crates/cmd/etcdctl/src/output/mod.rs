@@ -93,6 +93,20 @@ impl Printer {
         Ok(Printer { format, hex: parsed.is_true("hex"), value_only: false })
     }
 
+    /// Returns whether to print JSON, for a `command` that otherwise has only one form of text.
+    ///
+    /// # Errors
+    /// Exits with code 4 for the fields and protobuf formats.
+    pub fn is_json(&self, command: &str) -> Result<bool, Exit> {
+        match self.format {
+            Format::Json => Ok(true),
+            Format::Simple | Format::Table => Ok(false),
+            Format::Fields | Format::Protobuf => Err(Exit::feature(format!(
+                "{command} supports only the simple, table and json output formats"
+            ))),
+        }
+    }
+
     /// Prints a command's result to standard output.
     ///
     /// # Errors

@@ -160,7 +160,7 @@ async fn largest_prefixes(ctl: &Ctl, sample: &Sample) -> Vec<PrefixSize> {
     if let Some(first) = sizes.first()
         && is_directory(first)
         && stored(first) > total / 2
-        && let Ok(inner) = client.send(SizeRequest { prefix: first.name.clone() }).await
+        && let Ok(inner) = client.send(SizeRequest { prefix: first.name.clone(), depth: 1 }).await
         && inner.children.iter().any(is_directory)
     {
         sizes.splice(..1, inner.children);

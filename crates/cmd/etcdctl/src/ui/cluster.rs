@@ -319,7 +319,7 @@ pub async fn sizes(console: &Console, prefix: Bytes) -> Result<Value, Failure> {
 
     let timeout = console.ctl.timeout().max(SCAN_TIMEOUT);
     let client = member_client.as_ref().unwrap_or(&console.client).with_timeout(timeout);
-    let sizes = client.send(SizeRequest { prefix }).await?;
+    let sizes = client.send(SizeRequest { prefix, depth: 1 }).await?;
 
     let describe = |size: &PrefixSize| {
         json!({

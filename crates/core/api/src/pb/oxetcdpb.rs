@@ -255,6 +255,9 @@ pub struct SizeRequest {
     /// An empty prefix selects all keys.
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
+    /// How many levels below the prefix the children are. 0 means 1.
+    #[prost(uint32, tag = "2")]
+    pub depth: u32,
 }
 impl ::prost::Name for SizeRequest {
     const NAME: &'static str = "SizeRequest";
@@ -272,9 +275,19 @@ pub struct SizeResponse {
     pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
     #[prost(message, optional, tag = "2")]
     pub total: ::core::option::Option<PrefixSize>,
-    /// The 50 largest children, largest first. A child is a key, or a longer prefix that ends in "/".
+    /// The 50 largest children, largest first. A child is a prefix that ends in "/" at the requested
+    /// depth, or a key that is under no such prefix. Each key belongs to exactly one child.
     #[prost(message, repeated, tag = "3")]
     pub children: ::prost::alloc::vec::Vec<PrefixSize>,
+    /// The number of all children, including those that are not listed.
+    #[prost(uint64, tag = "4")]
+    pub child_count: u64,
+    /// The 10 largest keys at any depth, counting their history, largest first.
+    #[prost(message, repeated, tag = "5")]
+    pub largest_keys: ::prost::alloc::vec::Vec<PrefixSize>,
+    /// The depth of the children. It is 0 from oxetcd 0.1.0, which sets only the first three fields.
+    #[prost(uint32, tag = "6")]
+    pub depth: u32,
 }
 impl ::prost::Name for SizeResponse {
     const NAME: &'static str = "SizeResponse";
@@ -300,6 +313,12 @@ pub struct PrefixSize {
     /// The size of the older revisions, which a compaction frees.
     #[prost(uint64, tag = "4")]
     pub history_bytes: u64,
+    /// Whether this is one key, as opposed to a prefix. A key can end in "/" too.
+    #[prost(bool, tag = "5")]
+    pub is_key: bool,
+    /// Whether the name has been cut.
+    #[prost(bool, tag = "6")]
+    pub is_cut: bool,
 }
 impl ::prost::Name for PrefixSize {
     const NAME: &'static str = "PrefixSize";

@@ -144,7 +144,8 @@ fn sums_in_the_index_match_a_scan() {
 
         let applied = fixture.driver.member.applied();
         for prefix in ["", "/t/2/", "/t/2/7", "/t/4/8", "/a", "/z"] {
-            let scanned = applied.prefix_sizes(prefix.as_bytes(), &|_| ()).total.unwrap();
+            let request = api::pb::oxetcdpb::SizeRequest { prefix: prefix.into(), depth: 1 };
+            let scanned = applied.prefix_sizes(&request, &|_| ()).total.unwrap();
             let summed = applied.stored_under(prefix.as_bytes());
             assert_eq!(summed.keys, scanned.keys, "{prefix}");
             assert_eq!(summed.bytes, scanned.bytes + scanned.history_bytes, "{prefix}");

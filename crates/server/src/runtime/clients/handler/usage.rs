@@ -4,10 +4,9 @@ use super::Handler;
 use crate::runtime::clients::inspection;
 use api::pb::etcdserverpb::ResponseHeader;
 use api::pb::oxetcdpb::{
-    ActivityResponse, InspectRequest, Inspection, LimitsResponse, SizeResponse,
+    ActivityResponse, InspectRequest, Inspection, LimitsResponse, SizeRequest, SizeResponse,
 };
 use api::{Error, MemberId};
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use grpc::{Caller, MemberApi as _, UsageRecorder};
 use member::Principal;
@@ -86,11 +85,11 @@ impl grpc::UsageApi for Handler {
         })
     }
 
-    fn prefix_sizes(&self, prefix: Bytes) -> BoxFuture<'_, Result<SizeResponse, Error>> {
+    fn prefix_sizes(&self, request: SizeRequest) -> BoxFuture<'_, Result<SizeResponse, Error>> {
         let shared = self.shared.clone();
         Box::pin(self.readers.scan(move |yield_hook| {
             let applied = shared.applied.load_full();
-            let sizes = applied.prefix_sizes(&prefix, yield_hook);
+            let sizes = applied.prefix_sizes(&request, yield_hook);
             applied.drop_throttled(yield_hook);
             Ok(sizes)
         }))
