@@ -159,6 +159,7 @@ const COMMANDS: &[Command] = &[
         run: Some(watch::watch),
         ..Command::EMPTY
     },
+    Command { group: KEYS, ..crate::history::COMMAND },
     Command {
         usage: "version",
         short: "Prints the version of etcdctl",

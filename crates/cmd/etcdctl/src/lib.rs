@@ -5,7 +5,7 @@
 //!   use `web` and `metrics` to read HTTP endpoints.
 //! * `ui` serves the web console. It shares `usage`, the merged traffic reports, with `top`.
 //! * `backup` has the commands for continuous backups.
-//! * `du` shows what fills the database.
+//! * `du` shows what fills the database. `history` lists the changes of keys, also for `ui`.
 //! * `hints` explains a failure per endpoint and suggests a fix.
 //! * `globals` builds the client from flags and environment variables. `output` prints responses in
 //!   five formats.
@@ -29,6 +29,7 @@ pub mod documents;
 mod du;
 mod globals;
 mod hints;
+mod history;
 mod kv;
 mod learner;
 mod lease;

@@ -5,6 +5,7 @@ mod copies;
 mod damage;
 mod disaster;
 mod health;
+mod history;
 mod kubernetes;
 mod model;
 mod providers;

@@ -13,6 +13,7 @@ mod etcdutl_cluster;
 mod etcdutl_rescue;
 mod exit_status;
 mod hints;
+mod history;
 mod incidents;
 mod mistakes;
 mod shadow;

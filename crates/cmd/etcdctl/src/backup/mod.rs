@@ -7,11 +7,12 @@ mod verify;
 
 pub use prefix::range;
 
+use archive::format::ReadKeys;
 use archive::output::{self, DataDir};
 use archive::restore::{Backup, Choice, REVISION_LIMIT, Request, Restored, Target};
 use archive::{Error, names};
 use backup::Repository;
-use cli::{Call, Command, Exit, Flag, Kind, eprint_line, print_line};
+use cli::{Call, Command, Exit, Flag, Kind, Parsed, eprint_line, print_line};
 use disk::RealDisk;
 use etcdutl::Steps;
 use serde_json::{Value, json};
@@ -24,25 +25,25 @@ const TO: Flag = Flag::new(
     "latest",
     "State to restore: latest, a revision, a time such as 2026-01-31T12:00:00Z, or 5m for five minutes ago",
 );
-const TIMELINE: Flag = Flag::new(
+pub const TIMELINE: Flag = Flag::new(
     "timeline",
     Kind::Text,
     "",
     "Timeline to use, if the URL holds backups of several clusters",
 );
-const IDENTITY: Flag = Flag::new(
+pub const IDENTITY: Flag = Flag::new(
     "identity-file",
     Kind::Text,
     "",
     "File with the age secret keys of an encrypted backup; unencrypted objects are then rejected",
 );
-const AUTH_KEY: Flag = Flag::new(
+pub const AUTH_KEY: Flag = Flag::new(
     "auth-key-file",
     Kind::Text,
     "",
     "File with the secret that authenticates the backup's objects",
 );
-const TEMP_DIR: Flag = Flag::new(
+pub const TEMP_DIR: Flag = Flag::new(
     "temp-dir",
     Kind::Text,
     "",
@@ -109,16 +110,22 @@ fn is_json(call: &Call) -> Result<bool, Exit> {
     }
 }
 
-fn temp_parent(call: &Call) -> PathBuf {
+/// Returns the directory in which to restore a temporary database.
+pub fn temp_parent(call: &Call) -> PathBuf {
     match call.parsed.text("temp-dir") {
         "" => std::env::temp_dir(),
         dir => dir.into(),
     }
 }
 
-/// Opens the store that the first argument names. A given `--command-timeout` limits each listing.
+/// Opens the store that the first argument names.
 fn repository(call: &Call) -> Result<Repository, Error> {
-    let repository = Repository::open(&call.arg(0))?;
+    repository_at(call, &call.arg(0))
+}
+
+/// Opens the store at `url`. A given `--command-timeout` limits each listing.
+fn repository_at(call: &Call, url: &str) -> Result<Repository, Error> {
+    let repository = Repository::open(url)?;
     Ok(match crate::globals::given_timeout(&call.parsed) {
         Some(timeout) => repository.with_timeout(timeout),
         None => repository,
@@ -127,12 +134,22 @@ fn repository(call: &Call) -> Result<Repository, Error> {
 
 /// Lists the backup at the URL in the first argument.
 fn open(call: &Call, steps: &Steps) -> Result<Backup, Error> {
-    let repository = repository(call)?.with_cancellation(steps.cancellation());
+    open_url(call, &call.arg(0), steps)
+}
+
+/// Lists the backup at `url`.
+pub fn open_url(call: &Call, url: &str, steps: &Steps) -> Result<Backup, Error> {
+    let repository = repository_at(call, url)?.with_cancellation(steps.cancellation());
     Backup::open(Arc::new(repository), steps)
 }
 
+/// Loads the keys of `--identity-file` and `--auth-key-file`.
+pub fn read_keys(flags: &Parsed) -> Result<ReadKeys, Error> {
+    backup::keys::for_reading(flags.text("identity-file"), flags.text("auth-key-file"))
+}
+
 /// Parses `--to`. Unlike `--restore-to`, it can be relative, because no later run repeats it.
-fn parse_target(text: &str) -> Result<Target, Error> {
+pub fn parse_target(text: &str) -> Result<Target, Error> {
     match gocompat::parse_duration(text) {
         Ok(nanoseconds @ 1..) => {
             let ago_ms = nanoseconds.unsigned_abs() / 1_000_000;
@@ -158,10 +175,7 @@ impl Selection {
             target: parse_target(flags.text("to"))?,
             ignores_auth,
             timeline: flags.text("timeline").to_owned(),
-            keys: backup::keys::for_reading(
-                flags.text("identity-file"),
-                flags.text("auth-key-file"),
-            )?,
+            keys: read_keys(flags)?,
         };
 
         let backup = open(call, steps)?;

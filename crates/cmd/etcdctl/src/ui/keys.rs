@@ -3,13 +3,15 @@
 use super::action::{Base64, Decimal, Read, Scan, base64};
 use super::secrets::may_be_secret;
 use super::{Console, Failure};
-use api::pb::etcdserverpb::watch_create_request::FilterType;
-use api::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchResponse};
+use crate::history::cluster::{MAX_REVISIONS, Reader, Step, next_response};
+use api::Revision;
+use api::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
 use api::usage::directory;
 use client::{Branch, Client, Compare, Event, EventType, KeyValue, Op, Ops, Request, prefix_end};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::StatusCode;
 use serde_json::{Value, json};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Number of keys per read, and of rows after which a response ends.
@@ -21,9 +23,6 @@ const SEARCH_KEYS: i64 = 20_000;
 const LIST_TIME: Duration = Duration::from_secs(1);
 /// Number of revisions in a page of history.
 const HISTORY_PAGE: usize = 10;
-/// Numbers of recent revisions in which to search for a deletion, in turn. They start small and
-/// are limited, because Go etcd loads all values of these revisions into memory.
-const DELETION_WINDOWS: [i64; 3] = [1_000, 10_000, 100_000];
 /// How long a watch may be silent before it requests a progress notification.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a watch collects events before it sends them, so that a busy prefix cannot flood the
@@ -170,121 +169,41 @@ pub async fn history(
     read: Read,
     from: Option<Decimal>,
 ) -> Result<Value, Failure> {
+    let reader = Reader {
+        client: &console.client,
+        timeout: console.ctl.timeout(),
+        progress_interval: PROGRESS_INTERVAL,
+        is_serializable: console.is_leaderless.load(Ordering::Relaxed),
+        max_revisions: MAX_REVISIONS,
+        oldest: Revision(1),
+    };
+
     let Decimal(first) = from.unwrap_or(read.revision);
     let mut next = Some(first);
     let mut items = Vec::new();
     while let Some(revision) = next
         && items.len() < HISTORY_PAGE
     {
-        let mut response = match console.read(key).revision(revision).await {
-            Err(e) if e.is(&api::Error::Compacted) => {
-                return Ok(json!({"items": items, "compacted": true}));
-            }
-            response => response?,
-        };
-
-        if let Some(kv) = response.kvs.pop() {
-            items.push(key_value(&kv, read));
-            next = (kv.mod_revision > 1).then_some(kv.mod_revision - 1);
-            if kv.version == 1 {
-                break;
-            }
-            continue;
-        }
-
-        let end = if revision > 0 { revision } else { response.revision() };
-        let search = last_deletion(&console.client, key, end);
-        let Ok(deletion) = tokio::time::timeout(console.ctl.timeout(), search).await else {
-            let text = "The search for this key's deletion timed out. Raise --command-timeout.";
-            return Err(Failure(StatusCode::BAD_GATEWAY, text.into()));
-        };
-
-        match deletion? {
-            Deletion::At(deleted) => {
-                items.push(json!({"isDelete": true, "modRevision": deleted.to_string()}));
-                next = Some(deleted - 1);
-            }
-            Deletion::NoneSince(start) => {
+        let change = match reader.step(key, Revision(revision)).await? {
+            Step::Change(change) => change,
+            Step::Compacted => return Ok(json!({"items": items, "compacted": true})),
+            Step::AbsentSince(start, _) => {
                 return Ok(json!({"items": items, "absentSince": start.to_string()}));
             }
-        }
-    }
+        };
 
-    Ok(json!({"items": items, "next": next.map(|revision| revision.to_string())}))
-}
-
-/// The result of a search for a key's deletion.
-enum Deletion {
-    /// The revision that deleted the key.
-    At(i64),
-    /// The oldest revision that was searched.
-    NoneSince(i64),
-}
-
-/// Finds the last deletion of `key` up to revision `end`. Only a watch reports deletions.
-async fn last_deletion(client: &Client, key: &[u8], end: i64) -> Result<Deletion, client::Error> {
-    let watch_from = |start_revision: i64| {
-        client.watch_with(WatchCreateRequest {
-            key: key.to_vec().into(),
-            start_revision,
-            filters: vec![FilterType::Noput as i32],
-            ..Default::default()
-        })
-    };
-
-    let mut oldest = 1;
-    let mut start = end;
-    for window in DELETION_WINDOWS {
-        start = (end - window).max(oldest);
-        let mut watch = watch_from(start);
-        let mut last = None;
-        loop {
-            let response = next_response(&mut watch).await?;
-            if response.compact_revision > 0 {
-                oldest = response.compact_revision;
-                start = oldest;
-                watch = watch_from(start);
-                continue;
-            }
-
-            let deleted = response.events.iter().filter_map(|event| event.kv.as_ref());
-            let revisions = deleted.map(|kv| kv.mod_revision).filter(|revision| *revision <= end);
-            last = last.max(revisions.max());
-
-            // The server reports progress only after it has sent all earlier events.
-            if !response.created && response.events.is_empty() && response.revision() >= end {
-                break;
-            }
-        }
-
-        if let Some(revision) = last {
-            return Ok(Deletion::At(revision));
-        }
-        if start == oldest {
+        let kv = &change.kv;
+        items.push(match change.is_delete() {
+            true => json!({"isDelete": true, "modRevision": kv.mod_revision.to_string()}),
+            false => key_value(kv, read),
+        });
+        next = (kv.mod_revision > 1).then_some(kv.mod_revision - 1);
+        if kv.version == 1 {
             break;
         }
     }
 
-    Ok(Deletion::NoneSince(start))
-}
-
-/// Returns the next response of `watch`, and fails if it ends other than by a compaction. It
-/// requests progress whenever the watch is idle.
-async fn next_response(watch: &mut client::Watch) -> Result<WatchResponse, client::Error> {
-    loop {
-        let Ok(response) = tokio::time::timeout(PROGRESS_INTERVAL, watch.message()).await else {
-            watch.request_progress();
-            continue;
-        };
-
-        match response? {
-            Some(response) if response.canceled && response.compact_revision == 0 => {
-                return Err(client::Error::WatchCanceled(response.cancel_reason));
-            }
-            Some(response) => return Ok(response),
-            None => return Err(client::Error::WatchCanceled("the watch has ended".into())),
-        }
-    }
+    Ok(json!({"items": items, "next": next.map(|revision| revision.to_string())}))
 }
 
 /// Streams the changes of a key or prefix, newest first in each update, without values. An
@@ -320,7 +239,7 @@ pub async fn watch(
 
 /// Returns the events of the next response, if any. Dropping the future loses none.
 async fn next_events(watch: &mut client::Watch) -> Result<Vec<Event>, client::Error> {
-    let response = next_response(watch).await?;
+    let response = next_response(watch, PROGRESS_INTERVAL).await?;
     if response.compact_revision > 0 {
         return Err(client::Error::from_server_error(&api::Error::Compacted));
     }

@@ -11,11 +11,13 @@ mod locate;
 mod origin;
 mod replay;
 mod revision;
+mod trail;
 
 pub use bootstrap::{Bootstrap, Bootstrapped};
 pub use explain::describe_tip;
 pub use origin::Restoration;
 pub use revision::{REVISION_LIMIT, revision_after_restore};
+pub use trail::{KeyChange, KeyQuery, Trail};
 
 use crate::format::{Failure, Invalid, ReadKeys};
 use crate::{
