@@ -386,6 +386,18 @@ pub fn member_add(call: &mut Call) -> Result<(), Exit> {
 
 /// Returns the environment variables with which to start the new member.
 pub fn new_member_env(response: &pb::MemberAddResponse, name: &str, urls: &str) -> String {
+    let quoted = |text: &str| gocompat::quote(text);
+    format!(
+        "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\
+         \nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
+        quoted(name),
+        quoted(&initial_cluster(response, name)),
+        quoted(urls)
+    )
+}
+
+/// Returns the `--initial-cluster` for the member that has been added, and is to be called `name`.
+pub fn initial_cluster(response: &pb::MemberAddResponse, name: &str) -> String {
     let new_id = response.member.as_ref().map_or(0, |member| member.id);
     let cluster: Vec<String> = response
         .members
@@ -396,14 +408,7 @@ pub fn new_member_env(response: &pb::MemberAddResponse, name: &str, urls: &str) 
         })
         .collect();
 
-    let quoted = |text: &str| gocompat::quote(text);
-    format!(
-        "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\
-         \nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
-        quoted(name),
-        quoted(&cluster.join(",")),
-        quoted(urls)
-    )
+    cluster.join(",")
 }
 
 /// Runs `member remove ID`.

@@ -493,7 +493,7 @@ const MEMBER: Command = Command {
                    --peer-urls, waits until it has been started and has caught up, and promotes \
                    it. The old member is removed first if it is down, and last if it is \
                    running.\n\nThe command waits indefinitely unless --command-timeout is set. If \
-                   it is interrupted, run it again to resume. Its output is always plain text.",
+                   it is interrupted, run it again to resume.",
             flags: crate::replace::FLAGS,
             is_extension: true,
             run: Some(crate::replace::run),
@@ -517,8 +517,7 @@ const CLUSTER_COMMANDS: Command = Command {
                asks for confirmation. That member then restarts as a new cluster with a bumped \
                revision, and the others rejoin it. All keep their old files, which etcdutl \
                undo-repair puts back.\n\nThe command waits indefinitely unless --command-timeout \
-               is set. If it is interrupted, run it again to resume. Its output is always plain \
-               text.",
+               is set. If it is interrupted, run it again to resume.",
             flags: crate::recover::FLAGS,
             is_extension: true,
             run: Some(crate::recover::run),

@@ -10,11 +10,13 @@
 
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
-use api::pb::etcdserverpb::Member;
+use crate::output::Format;
+use api::pb::etcdserverpb::{Member, ResponseHeader};
 use api::pb::oxetcdpb::{AssessRequest, Assessment, Login, MemberReport, RecoverRequest};
 use cli::{Call, Exit, Flag, eprint_line, print_line};
 use client::{Code, Error};
 use futures_util::future::join_all;
+use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 /// Flags of `cluster recover` and `cluster resume`.
@@ -76,7 +78,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     eprint_line("Checking which members are running");
     let survivors = find_survivors(recovery.assess_all()?).map_err(Exit::error)?;
     let view = &survivors[0].assessment;
-    print_line(describe_members(view))?;
+    recovery.say(describe_members(view))?;
     if let Some(blocked) = survivors.iter().find(|other| !other.assessment.obstacle.is_empty()) {
         return Err(Exit::error(format!("cannot recover: {}", blocked.assessment.obstacle)));
     }
@@ -87,13 +89,21 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         Some(chosen) => describe_loss(&chosen.assessment),
         None => describe_rejoin(view),
     };
-    print_line(plan)?;
+    recovery.say(plan)?;
     if survivors.iter().any(|survivor| !survivor.assessment.moved_to.is_empty()) {
-        print_line(format!("{}.", advise_move(&survivors)))?;
+        recovery.say(format!("{}.", advise_move(&survivors)))?;
     }
 
-    if call.parsed.is_true("dry-run") {
-        return Ok(());
+    let is_dry_run = call.parsed.is_true("dry-run");
+    let mut result = json!({
+        "dry_run": is_dry_run,
+        "members": members_json(view),
+        "chosen": chosen.map(|chosen| chosen_json(&chosen.assessment)),
+        "cluster_id": (view.successor != 0).then(|| format!("{:x}", view.successor)),
+        "revision": null,
+    });
+    if is_dry_run {
+        return recovery.finish(&result);
     }
     if !call.parsed.is_true("yes") {
         confirm("recover")?;
@@ -101,20 +111,28 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
     // Start the new cluster if there is none yet, and have all other survivors join it.
     if let Some(chosen) = chosen {
-        recovery.start_new_cluster(chosen)?;
+        let header = recovery.start_new_cluster(chosen)?;
+        result["cluster_id"] = format!("{:x}", header.cluster_id).into();
+        result["revision"] = header.revision.into();
     }
+
+    let mut others = Vec::new();
     for survivor in &survivors {
         let is_chosen = chosen.is_some_and(|chosen| chosen.member_id() == survivor.member_id());
         if !is_chosen {
             recovery.rejoin(survivor)?;
+            let name = name(&survivor.assessment, survivor.member_id());
+            others.push(json!({"name": name, "rejoins": survivor.assessment.can_rejoin}));
         }
     }
+    result["other_survivors"] = others.into();
 
-    print_line(format!(
+    recovery.say(format!(
         "Start each other member with an empty data directory, and with --autopilot or --join. \
          Follow the progress with {}.",
         ctl.context.command_line("member list")
-    ))
+    ))?;
+    recovery.finish(&result)
 }
 
 /// Runs `cluster resume`.
@@ -144,19 +162,29 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
     }
 
     // Show what the members wait for, and have the loss confirmed.
-    print_line(describe_members(&first.assessment))?;
+    recovery.say(describe_members(&first.assessment))?;
     for member in &waiting {
         let name = name(&member.assessment, member.member_id());
-        print_line(format!("{name}: {}.", member.assessment.wait))?;
+        recovery.say(format!("{name}: {}.", member.assessment.wait))?;
     }
-    print_line(
+    recovery.say(
         "These members go on with the data that they have. Writes that only others have are LOST, \
          even if they were acknowledged, and their revisions are used again. Stop any other \
          cluster that has taken their place first, or both will accept writes.",
     )?;
 
-    if call.parsed.is_true("dry-run") {
-        return Ok(());
+    let is_dry_run = call.parsed.is_true("dry-run");
+    let describe = |member: &&Respondent| {
+        let name = name(&member.assessment, member.member_id());
+        json!({"name": name, "reason": member.assessment.wait})
+    };
+    let result = json!({
+        "dry_run": is_dry_run,
+        "members": members_json(&first.assessment),
+        "waiting": Value::from_iter(waiting.iter().map(describe)),
+    });
+    if is_dry_run {
+        return recovery.finish(&result);
     }
     if !call.parsed.is_true("yes") {
         confirm("resume")?;
@@ -168,9 +196,9 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
         ctl.block_on_quietly(call)
             .map_err(|e| Exit::error(format!("{}: {}", member.endpoint, e.message())))?;
 
-        print_line(format!("{} has resumed.", name(&member.assessment, member.member_id())))?;
+        recovery.say(format!("{} has resumed.", name(&member.assessment, member.member_id())))?;
     }
-    Ok(())
+    recovery.finish(&result)
 }
 
 /// Returns the survivor that `view` has chosen to start the new cluster, or `None` if the cluster
@@ -261,6 +289,31 @@ fn describe_members(view: &Assessment) -> String {
     cli::table::draw(&["id", "name", "state"], &rows)
 }
 
+fn members_json(view: &Assessment) -> Value {
+    let describe = |(member, report): (&Member, &MemberReport)| {
+        let has_log = report.problem.is_empty();
+        json!({
+            "id": format!("{:x}", member.id),
+            "name": member.name,
+            "problem": (!has_log).then_some(&report.problem),
+            "last_term": has_log.then_some(report.last_term),
+            "last_index": has_log.then_some(report.last_index),
+        })
+    };
+    members(view).map(describe).collect()
+}
+
+/// Describes the member that has made the assessment `chosen`, as the source of a recovery.
+fn chosen_json(chosen: &Assessment) -> Value {
+    let header = chosen.header.unwrap_or_default();
+    json!({
+        "id": format!("{:x}", header.member_id),
+        "name": name(chosen, header.member_id),
+        "revision": header.revision,
+        "lost_index": (chosen.lost_index != 0).then_some(chosen.lost_index),
+    })
+}
+
 /// Describes the recovery from the member that has made the assessment `chosen`.
 fn describe_loss(chosen: &Assessment) -> String {
     let header = chosen.header.unwrap_or_default();
@@ -329,6 +382,22 @@ impl Recovery<'_> {
         let user = ctl.context.config.user.clone();
         let login = user.map(|(name, password)| Login { name, password });
         Recovery { ctl, login, started: Instant::now(), skips_go_members: false }
+    }
+
+    /// Prints text for the operator. With `-w json`, it goes to standard error, because the
+    /// confirmation depends on it.
+    fn say(&self, text: impl std::fmt::Display) -> Result<(), Exit> {
+        if self.ctl.display.format != Format::Json {
+            return print_line(text);
+        }
+
+        eprint_line(text);
+        Ok(())
+    }
+
+    /// Prints `result` if the output format is JSON.
+    fn finish(&self, result: &Value) -> Result<(), Exit> {
+        if self.ctl.display.format == Format::Json { print_line(result) } else { Ok(()) }
     }
 
     /// Returns an order to `member` to become a new cluster.
@@ -425,7 +494,8 @@ impl Recovery<'_> {
         Ok(last_error)
     }
 
-    fn start_new_cluster(&self, chosen: &Respondent) -> Result<(), Exit> {
+    /// Makes `chosen` a new cluster, and returns the header of its first response.
+    fn start_new_cluster(&self, chosen: &Respondent) -> Result<ResponseHeader, Exit> {
         let name = name(&chosen.assessment, chosen.member_id());
         let is_old_cluster = |current: &Assessment| cluster_id(current) == chosen.cluster_id();
 
@@ -455,16 +525,17 @@ impl Recovery<'_> {
         }
 
         let header = outcome.header.unwrap_or_default();
-        print_line(format!(
+        self.say(format!(
             "{name} now serves cluster {:x} at revision {}.",
             header.cluster_id, header.revision
-        ))
+        ))?;
+        Ok(header)
     }
 
     fn rejoin(&self, survivor: &Respondent) -> Result<(), Exit> {
         let name = name(&survivor.assessment, survivor.member_id());
         if !survivor.assessment.can_rejoin {
-            return print_line(format!(
+            return self.say(format!(
                 "{name} has neither --autopilot nor --join. Stop it, and move its data directory \
                  away."
             ));
@@ -472,7 +543,7 @@ impl Recovery<'_> {
 
         self.wait_for(survivor, |current| current.successor != 0)?;
         self.send_recover_request(survivor, true, false)?;
-        print_line(format!("{name} sets its files aside and rejoins."))
+        self.say(format!("{name} sets its files aside and rejoins."))
     }
 
     /// Sends an order, and returns whether it got a response. A lost connection is an error unless
@@ -528,7 +599,6 @@ impl Recovery<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::pb::etcdserverpb::ResponseHeader;
 
     /// Returns member `id` of a cluster of three, which reaches the members in `reached`.
     fn respondent(cluster_id: u64, id: u64, reached: &[u64]) -> Respondent {

@@ -11,10 +11,12 @@
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
 use crate::metrics::Metrics;
+use crate::output::Format;
 use crate::{cluster, learner, web};
 use api::pb::etcdserverpb as pb;
-use cli::{Call, Exit, Flag, Kind, eprint_line, print, print_line};
+use cli::{Call, Exit, Flag, Kind, eprint_line, print_line};
 use client::{Client, Error};
+use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 /// Flags of `member replace`.
@@ -99,13 +101,13 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if old.is_none() {
         let has_new_voter = members.iter().any(|m| has_any_peer_url(m, &urls) && !m.is_learner);
         if has_new_voter {
-            print_line(format!(
+            let text = format!(
                 "Nothing to replace: member {target} is already gone, or its name or ID is mistyped"
-            ))?;
+            );
+            report(&ctl, json!({"step": "not-found"}), &text)?;
         } else {
-            print_line(format!(
-                "Member {target} is not in the cluster; resuming after its removal"
-            ))?;
+            let text = format!("Member {target} is not in the cluster; resuming after its removal");
+            report(&ctl, json!({"step": "resumed"}), &text)?;
         }
     }
 
@@ -123,6 +125,16 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     };
 
     replacement.run_to_completion()
+}
+
+/// Prints a step as `text`, or with `-w json` as one line that has the `fields` too.
+fn report(ctl: &Ctl, mut fields: Value, text: &str) -> Result<(), Exit> {
+    if ctl.display.format != Format::Json {
+        return print_line(text);
+    }
+
+    fields["message"] = text.into();
+    print_line(fields)
 }
 
 async fn list(client: &Client) -> Result<Vec<pb::Member>, Error> {
@@ -249,8 +261,14 @@ impl Replacement<'_> {
         }
 
         let urls = self.urls.join(",");
-        print_line(format!("Member {:x} is a running voter at {urls}", new.id))?;
+        self.report_member("done", new.id, &format!("is a running voter at {urls}"))?;
         Ok(true)
+    }
+
+    /// Prints a `step` that concerns member `id`. `predicate` completes the sentence about it.
+    fn report_member(&self, step: &str, id: u64, predicate: &str) -> Result<(), Exit> {
+        let fields = json!({"step": step, "id": format!("{id:x}")});
+        report(self.ctl, fields, &format!("Member {id:x} {predicate}"))
     }
 
     fn timed(&self) -> Client {
@@ -283,7 +301,7 @@ impl Replacement<'_> {
         if self.by_name && self.connect(old).await.is_some() {
             self.old = None;
             let text = "is running and is kept; to replace it at the same URLs, stop it first";
-            return Ok(print_line(format!("Member {id:x} {text}"))?);
+            return Ok(self.report_member("kept", id, text)?);
         }
 
         if self.is_up(old).await {
@@ -297,14 +315,14 @@ impl Replacement<'_> {
 
     async fn remove(&self, old: &pb::Member) -> Result<(), Blocked> {
         self.timed().send(pb::MemberRemoveRequest { id: old.id }).await?;
-        Ok(print_line(format!("Member {:x} removed", old.id))?)
+        Ok(self.report_member("removed", old.id, "removed")?)
     }
 
     async fn add(&self) -> Result<(), Blocked> {
         let request = pb::MemberAddRequest { peer_ur_ls: self.urls.clone(), is_learner: true };
         let response = self.timed().send(request).await?;
         let added = response.member.unwrap_or_default();
-        Ok(print_line(format!("Member {:x} added as a learner", added.id))?)
+        Ok(self.report_member("added", added.id, "added as a learner")?)
     }
 
     async fn promote(&mut self, new: &pb::Member, members: &[pb::Member]) -> Result<(), Blocked> {
@@ -315,7 +333,7 @@ impl Replacement<'_> {
 
             // The server checks only the learner's log, which can be current although it is down.
             match self.timed().send(pb::MemberPromoteRequest { id: new.id }).await {
-                Ok(_) => return Ok(print_line(format!("Member {:x} promoted", new.id))?),
+                Ok(_) => return Ok(self.report_member("promoted", new.id, "promoted")?),
                 Err(e) if e.is(&api::Error::LearnerNotReady) => {}
                 // With `--join` or `--autopilot`, the learner may just have been promoted.
                 Err(e) if e.is(&api::Error::MemberNotLearner) => return Ok(()),
@@ -337,8 +355,6 @@ impl Replacement<'_> {
         let others = members.iter().filter(|m| m.id != new.id);
         let peers: Vec<&str> = others.flat_map(|m| &m.peer_ur_ls).map(String::as_str).collect();
         let peers = peers.join(",");
-        let peers = crate::text::shell_quoted(&peers);
-        print_line(format!("Start it with an empty data directory and --join={peers}, or with:"))?;
 
         let mut members = members.to_vec();
         // `--initial-cluster` would merge two members of the same name.
@@ -346,7 +362,22 @@ impl Replacement<'_> {
             member.name = format!("{:x}", member.id);
         }
         let added = pb::MemberAddResponse { header: None, member: Some(new.clone()), members };
-        print(cluster::new_member_env(&added, &self.new_name, &self.urls.join(",")))
+        let urls = self.urls.join(",");
+
+        let fields = json!({
+            "step": "start",
+            "id": format!("{:x}", new.id),
+            "name": self.new_name,
+            "join": peers,
+            "initial_cluster": cluster::initial_cluster(&added, &self.new_name),
+            "initial_advertise_peer_urls": urls,
+        });
+        let text = format!(
+            "Start it with an empty data directory and --join={}, or with:\n{}",
+            crate::text::shell_quoted(&peers),
+            cluster::new_member_env(&added, &self.new_name, &urls).trim_end()
+        );
+        report(self.ctl, fields, &text)
     }
 
     /// Moves this command's connection and the leadership from `old` to `new`, so that the removal

@@ -86,6 +86,7 @@ pub const COMMAND: Command = Command {
 
 fn reset_root(call: &mut Call) -> Result<(), Exit> {
     let flags = &call.parsed;
+    let is_json = crate::is_json(call)?;
     let disable = flags.is_true("disable");
     let cost = flags.uint("bcrypt-cost");
     if disable && flags.is_set("password-file") {
@@ -113,11 +114,21 @@ fn reset_root(call: &mut Call) -> Result<(), Exit> {
 
     verify::directory(&dir, wal_dir)?;
 
-    print_result(&dir, disable, &change)?;
-    if other_members > 0 {
-        print_cluster_steps(disable, other_members, last_change)?;
+    let steps = (other_members > 0).then(|| cluster_steps(disable, other_members, last_change));
+    if is_json {
+        let (term, index) = last_change;
+        return print_line(serde_json::json!({
+            "authEnabled": change.was_enabled && !disable,
+            "authRevision": change.revision,
+            "term": term,
+            "index": index,
+            "otherMembers": other_members,
+            "nextSteps": steps,
+        }));
     }
-    Ok(())
+
+    print_result(&dir, disable, &change)?;
+    steps.map_or(Ok(()), print_line)
 }
 
 /// Fails if the WAL has committed entries that the database has not applied. Applied after
@@ -253,13 +264,9 @@ fn print_result(dir: &Path, disable: bool, change: &Change) -> Result<(), Exit> 
     print_line(format!("{}: {summary}\nauth revision: {}", dir.display(), change.revision))
 }
 
-/// Prints the steps that keep the other members consistent. `term` and `index` identify this
+/// Returns the steps that keep the other members consistent. `term` and `index` identify this
 /// member's last change.
-fn print_cluster_steps(
-    disable: bool,
-    others: usize,
-    (term, index): (Term, LogIndex),
-) -> Result<(), Exit> {
+fn cluster_steps(disable: bool, others: usize, (term, index): (Term, LogIndex)) -> String {
     let (command, marker, consequence) = match disable {
         true => (
             "the same command",
@@ -273,9 +280,9 @@ fn print_cluster_steps(
         ),
     };
 
-    print_line(format!(
+    format!(
         "The cluster has {others} other members: run {command} on each of them before you start \
          any. {marker} must be the same on all members. A member where it is lower {consequence}; \
          remove that member and add it again with an empty data directory."
-    ))
+    )
 }

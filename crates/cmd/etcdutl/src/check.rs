@@ -4,6 +4,7 @@
 use crate::file;
 use crate::member_state::MemberState;
 use cli::{Call, Command, Exit, Flag, Kind};
+use serde_json::json;
 use std::path::Path;
 
 /// The `etcdutl check` command group.
@@ -31,13 +32,20 @@ pub const COMMAND: Command = Command {
 };
 
 fn v2store(call: &mut Call) -> Result<(), Exit> {
+    let is_json = crate::is_json(call)?;
     let wal_dir = Some(call.parsed.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
     let data_dir = Path::new(call.parsed.text("data-dir"));
     let member = MemberState::load(data_dir, wal_dir, file::lock_timeout(call))?;
 
     let data = member.v2_data().map_err(Exit::error)?;
+    if is_json {
+        cli::print_line(json!({"hasV2Data": !data.is_empty(), "summary": data.to_string()}))?;
+    } else if data.is_empty() {
+        cli::print_line("No custom content found in both v2store and WAL records.")?;
+    }
+
     if !data.is_empty() {
         return Err(Exit::error(format!("detected custom content in v2store: {data}")));
     }
-    cli::print_line("No custom content found in both v2store and WAL records.")
+    Ok(())
 }

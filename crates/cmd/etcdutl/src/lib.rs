@@ -219,6 +219,11 @@ impl Format {
     }
 }
 
+/// Returns whether `--write-out` is `json`, for a command whose other formats are all plain text.
+fn is_json(call: &Call) -> Result<bool, Exit> {
+    Ok(Format::from_flags(&call.parsed)? == Format::Json)
+}
+
 /// Prints a one-row result in `format`. Each item of `row` is a column: its table title, its
 /// human-readable value, and the exact value that the `fields` and `json` formats print. The
 /// parameters `fields` and `json` give the column names for those two formats.

@@ -8,6 +8,7 @@ use disk::RealDisk;
 use gocompat::urls_map::{self, UrlsMap};
 use member::Layout;
 use member::moves::{Move, Moves};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -41,6 +42,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     if data_dir.as_os_str().is_empty() || call.args().is_empty() {
         return Err(Exit::arguments("readdress takes --data-dir, and a list of NAME=PEER-URL"));
     }
+    let is_json = crate::is_json(call)?;
     let lists = Vec::from_iter((0..call.args().len()).map(|n| call.arg(n)));
     let wanted = parse_list(&lists.join(",")).map_err(Exit::arguments)?;
 
@@ -58,21 +60,43 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     moves.save(&RealDisk::shared(), &layout).map_err(Exit::error)?;
     file::restore_owner(&layout)?;
 
-    for (id, member) in &state.members {
-        let stored = member.peer_urls.clone().unwrap_or_default().join(",");
-        let name = if member.name.is_empty() { format!("{id:x}") } else { member.name.clone() };
-        print_line(match moves.members.get(id) {
-            Some(Move { to, .. }) => format!("{name} moves from {stored} to {}", to.join(",")),
-            None => format!("{name} stays at {stored}"),
-        })?;
-    }
-
+    print_members(&state.members, &moves, is_json)?;
     if let Some(Move { to, .. }) = moves.members.get(&state.member_id) {
         eprint_line(format!(
             "Start this member with --initial-advertise-peer-urls={}, and with --listen-peer-urls, \
              client URLs and certificates for its new address.",
             crate::shell_quoted(to.join(","))
         ));
+    }
+    Ok(())
+}
+
+fn print_members(
+    members: &BTreeMap<MemberId, store::Member>,
+    moves: &Moves,
+    is_json: bool,
+) -> Result<(), Exit> {
+    let new_urls = |id| moves.members.get(id).map(|planned| &planned.to);
+
+    if is_json {
+        let described = members.iter().map(|(id, member)| {
+            json!({
+                "id": format!("{id:x}"),
+                "name": member.name,
+                "peerURLs": member.peer_urls,
+                "newPeerURLs": new_urls(id),
+            })
+        });
+        return print_line(json!({"members": Vec::from_iter(described)}));
+    }
+
+    for (id, member) in members {
+        let stored = member.peer_urls.clone().unwrap_or_default().join(",");
+        let name = if member.name.is_empty() { format!("{id:x}") } else { member.name.clone() };
+        print_line(match new_urls(id) {
+            Some(to) => format!("{name} moves from {stored} to {}", to.join(",")),
+            None => format!("{name} stays at {stored}"),
+        })?;
     }
     Ok(())
 }

@@ -4,7 +4,8 @@ use cli::{Call, Exit, Flag, Kind, eprint_line};
 use disk::{LockKind, OpenOptions, RealDisk, SharedDisk};
 use member::Layout;
 use member::repair::{self, KeptFiles, Resumed};
-use std::path::Path;
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
 
 /// Flags of `undo-repair`.
 pub static FLAGS: &[Flag] = &[
@@ -19,6 +20,9 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::arguments("undo-repair takes --data-dir, and at most one repair number"));
     }
 
+    let is_json = crate::is_json(call)?;
+    let finish = |result: Value| if is_json { cli::print_line(result) } else { Ok(()) };
+
     let wal_dir = Some(call.parsed.text("wal-dir")).filter(|dir| !dir.is_empty());
     let layout = Layout::new(Path::new(&data_dir), wal_dir.as_ref().map(Path::new));
     let disk = RealDisk::shared();
@@ -28,7 +32,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let resumed = repair::resume(&disk, &layout).map_err(failed)?;
     if resumed != Resumed::Nothing {
         eprint_line("Finished an interrupted replacement of the files, and changed nothing else.");
-        return crate::file::restore_owner(&layout);
+        crate::file::restore_owner(&layout)?;
+        return finish(json!({"resumed": true}));
     }
 
     if layout.db.exists() && !layout.wal.exists() {
@@ -48,23 +53,23 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
     // Without a number, only list the repairs.
     if call.args().is_empty() {
-        for kept in &repairs {
-            print(kept)?;
-        }
+        print(&repairs, is_json)?;
         eprint_line("Pass one of these numbers to put its files back. Nothing has been changed.");
         return Ok(());
     }
 
-    undo(&disk, &layout, &repairs, &call.arg(0))
+    let (number, replaced) = undo(&disk, &layout, &repairs, &call.arg(0))?;
+    finish(json!({"undone": number, "replacedDir": replaced.display().to_string()}))
 }
 
-/// Puts back the files of the one of `repairs` that has the given `number`.
+/// Puts back the files of the one of `repairs` that has the given `number`. Returns that
+/// number, and the directory of the files that were in use.
 fn undo(
     disk: &SharedDisk,
     layout: &Layout,
     repairs: &[KeptFiles],
     number: &str,
-) -> Result<(), Exit> {
+) -> Result<(u64, PathBuf), Exit> {
     let Some(kept) = repairs.iter().find(|kept| kept.number.to_string() == number) else {
         return Err(Exit::arguments(format!(
             "there is no repair {number}; run undo-repair without a number to list them"
@@ -91,12 +96,20 @@ fn undo(
             crate::shell_quoted(dirs)
         ));
     }
-    Ok(())
+    Ok((kept.number, replaced))
 }
 
-fn print(kept: &KeptFiles) -> Result<(), Exit> {
-    let contents = if kept.has_backend { "database and WAL" } else { "no database" };
-    cli::print_line(format!("{}: {contents}: {}", kept.number, kept.reason))
+fn print(repairs: &[KeptFiles], is_json: bool) -> Result<(), Exit> {
+    if is_json {
+        let describe = |kept: &KeptFiles| json!({"number": kept.number, "hasDatabase": kept.has_backend, "reason": kept.reason});
+        return cli::print_line(json!({"repairs": Value::from_iter(repairs.iter().map(describe))}));
+    }
+
+    for kept in repairs {
+        let contents = if kept.has_backend { "database and WAL" } else { "no database" };
+        cli::print_line(format!("{}: {contents}: {}", kept.number, kept.reason))?;
+    }
+    Ok(())
 }
 
 /// Locks the backend, if there is one, so that no member runs on these files.

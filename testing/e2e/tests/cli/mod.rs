@@ -15,6 +15,7 @@ mod exit_status;
 mod hints;
 mod history;
 mod incidents;
+mod json_output;
 mod mistakes;
 mod shadow;
 mod suggestions;

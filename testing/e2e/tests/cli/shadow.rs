@@ -229,6 +229,23 @@ async fn shadow_notices_a_skipped_write_that_no_other_follows() {
 }
 
 #[test]
+fn shadow_prints_its_report_as_json() {
+    let dir = TempDir::new("shadow-json");
+    let Some(server) = start_go("3.7", &dir) else { return };
+    let followed = Followed::new(&server);
+    let Shadow { program, .. } = Shadow::start(&followed, &[], &["-w", "json"]);
+
+    program.signal(Signal::TERM);
+    program.expect_prefix("{");
+    let report: serde_json::Value = serde_json::from_str(&program.lines().concat()).unwrap();
+    assert_eq!(program.wait_for_exit().code(), Some(0), "{report}");
+
+    assert_eq!(report["result"], "agreed");
+    assert!(report["checks"]["events"].as_u64() > Some(0), "{report}");
+    assert!(report["requests"].as_array().unwrap().iter().any(|row| row["kind"] == "Put"));
+}
+
+#[test]
 fn shadow_does_not_take_a_copy_of_the_wal_for_agreement() {
     let dir = TempDir::new("shadow-stale");
     let Some(server) = start_go("3.7", &dir) else { return };

@@ -421,12 +421,15 @@ async fn repair_can_be_undone() {
     assert!(text(&undo(&["1"]).stderr).contains("stop the member first"));
     cluster.stop(0);
     assert_eq!(text(&undo(&[]).stdout).lines().count(), 2);
+    let listed: serde_json::Value = serde_json::from_slice(&undo(&["-w", "json"]).stdout).unwrap();
+    assert_eq!(listed["repairs"].as_array().unwrap().len(), 2);
 
     assert!(undo(&["1"]).status.success());
     assert!(has_damaged_value());
     assert_fails_with(&mut cluster, 0, "an operator has undone repair 1");
 
-    assert!(undo(&["3"]).status.success());
+    let undone = undo(&["3", "-w", "json"]);
+    assert!(undone.status.success() && text(&undone.stdout).contains(r#""undone":3"#));
     assert!(!has_damaged_value());
     cluster.start(0);
     cluster.assert_consistent().await;
@@ -778,7 +781,10 @@ async fn members_that_return_after_a_recovery_wait_for_the_operator() {
     assert!(cluster.put(1, "split").await.is_err());
 
     cluster.kill(0);
-    stdout_of(tool("etcdctl").args(["--endpoints", &cluster.url(1), "cluster", "resume", "--yes"]));
+    let resume = ["--endpoints", &cluster.url(1), "cluster", "resume", "--yes", "-w", "json"];
+    let resumed = stdout_of(tool("etcdctl").args(resume));
+    let resumed: serde_json::Value = serde_json::from_str(&resumed).unwrap();
+    assert!(resumed["waiting"][0]["reason"].is_string(), "{resumed}");
     assert_serves_value(&cluster, 2).await;
 }
 

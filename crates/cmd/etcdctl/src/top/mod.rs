@@ -6,6 +6,7 @@
 //! A page is a pure function of the current sample and the previous one, which is the baseline for
 //! rates and latencies.
 
+mod json;
 mod page;
 mod screen;
 mod table;
@@ -13,10 +14,9 @@ mod table;
 use crate::concurrency::Signals;
 use crate::doctor::{Diagnostics, LastKnown, Sampler};
 use crate::globals::Ctl;
-use crate::output::Format;
 use crate::{hints, usage};
 use api::pb::oxetcdpb::{PrefixSize, SizeRequest};
-use cli::{Call, Exit, Flag, Kind, print};
+use cli::{Call, Exit, Flag, Kind, print, print_line};
 use page::Page;
 use screen::Screen;
 use std::io::IsTerminal as _;
@@ -28,7 +28,7 @@ pub static FLAGS: &[Flag] = &[
     Flag::new("interval", Kind::Duration, "2s", "refresh interval"),
     Flag::switch(
         "once",
-        "print the overview once and exit (default if standard output is not a terminal)",
+        "print the overview once and exit (default with -w json, or if standard output is not a terminal)",
     ),
 ];
 
@@ -56,22 +56,20 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let is_once = call.parsed.is_true("once") || !std::io::stdout().is_terminal();
 
     let ctl = Ctl::open_diagnosing(call)?;
-    if ctl.display.format != Format::Simple {
-        return Err(Exit::feature("top supports only the simple output format"));
-    }
+    let is_json = ctl.display.is_json("top")?;
 
     // Do not print troubleshooting hints for failed endpoints on exit, because the `top` table
     // already shows unreachable members.
     hints::suppress();
 
-    if is_once {
-        return ctl.block_on_quietly(run_once(&ctl, interval));
+    if is_once || is_json {
+        return ctl.block_on_quietly(run_once(&ctl, interval, is_json));
     }
     ctl.block_on_quietly(run_interactive(&ctl, interval))
 }
 
 /// Prints a single page. Fails if no member is reachable.
-async fn run_once(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
+async fn run_once(ctl: &Ctl, interval: Duration, is_json: bool) -> Result<(), Exit> {
     // Rates need two samples.
     let mut sampler = Sampler::default();
     let mut sample = take_sample(ctl, &mut sampler).await;
@@ -83,8 +81,11 @@ async fn run_once(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     }
 
     let sizes = largest_prefixes(ctl, &sample).await;
-    let page = Page::new(&sample, before.as_ref(), &sizes);
-    print(page.to_text(screen::text_width()))?;
+    if is_json {
+        print_line(json::render(&sample, before.as_ref(), &sizes))?;
+    } else {
+        print(Page::new(&sample, before.as_ref(), &sizes).to_text(screen::text_width()))?;
+    }
 
     if !sample.diagnostics.has_status() {
         return Err(Exit::error("no member has returned its status"));

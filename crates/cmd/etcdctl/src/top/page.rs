@@ -57,9 +57,7 @@ impl Page {
         let last_known = now.last_known.as_ref();
         let members = &last_known.map_or(&now.diagnostics, |last| &last.diagnostics).members;
 
-        let mut problems = doctor::once_each(&doctor::diagnose(&now.diagnostics));
-        problems.retain(|finding| finding.severity != Severity::Note || finding.check == "metrics");
-
+        let problems = problems(&now.diagnostics);
         let (sentence, severity) = doctor::availability(&now.diagnostics, &problems);
         let availability = match severity {
             Some(Severity::Critical) => Span::styled(sentence, CRITICAL),
@@ -172,6 +170,13 @@ impl Page {
         let (lines, _) = self.lines(&View::default(), width);
         lines.iter().map(|line| format!("{line}\n")).collect()
     }
+}
+
+/// Returns the findings that `top` shows.
+pub fn problems(diagnostics: &Diagnostics) -> Vec<Finding> {
+    let mut problems = doctor::once_each(&doctor::diagnose(diagnostics));
+    problems.retain(|finding| finding.severity != Severity::Note || finding.check == "metrics");
+    problems
 }
 
 /// Joins `spans` with spaces, and breaks them into lines of at most `width` columns.

@@ -18,11 +18,12 @@ pub use action::Action;
 
 use crate::concurrency::Signals;
 use crate::globals::Ctl;
+use crate::output::Format;
 use cli::{Call, Exit, Flag, Kind};
 use client::{Client, Code};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::StatusCode;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::net::TcpListener;
@@ -85,6 +86,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let is_writable = call.parsed.is_true("write");
 
     let ctl = Ctl::open_diagnosing(call)?;
+    let is_json = ctl.display.format == Format::Json;
     // The page explains failed endpoints.
     crate::hints::suppress();
 
@@ -113,7 +115,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         cli::eprint_line(format!(
             "The console {mode}. Open this link, and press Ctrl-C here to quit:"
         ));
-        cli::print(format!("http://{address}/#token={}\n", console.token))?;
+        let url = format!("http://{address}/#token={}", console.token);
+        cli::print_line(if is_json { json!({"url": url}).to_string() } else { url })?;
 
         // Learn the members now, in case the given endpoint dies before the page is opened.
         tokio::spawn(cluster::overview(console));

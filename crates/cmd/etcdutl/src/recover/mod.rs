@@ -114,8 +114,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
     let mut in_place = None;
     if call.parsed.is_true("in-place") {
-        let Some(layout) = in_place::prepare(call)? else { return Ok(()) };
-        in_place = Some(layout);
+        match in_place::prepare(call)? {
+            Some(layout) => in_place = Some(layout),
+            None if format == Format::Json => return cli::print_line(r#"{"resumed":true}"#),
+            None => return Ok(()),
+        }
     }
 
     let assessment = assess(call)?;

@@ -79,8 +79,9 @@ const NICENESS: i32 = 10;
 const LAST_INDEX: LogIndex = LogIndex(u64::MAX);
 
 fn run(call: &mut Call) -> Result<(), Exit> {
-    if Format::from_flags(&call.parsed)? != Format::Simple {
-        return Err(Exit::feature("the report has only the simple format; see --metrics-addr"));
+    let format = Format::from_flags(&call.parsed)?;
+    if !matches!(format, Format::Simple | Format::Json) {
+        return Err(Exit::feature("shadow supports only the simple and json output formats"));
     }
     let settings = Settings::from_flags(&call.parsed)?;
     let member = read_identity(&settings.wal_dir)?;
@@ -95,7 +96,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     }
 
     // Deeply nested requests need more stack than the main thread may have.
-    let follow = || Shadow::new(&settings, member, link).run(&is_interrupted);
+    let follow = || Shadow::new(&settings, member, link).run(&is_interrupted, format);
     std::thread::scope(|scope| {
         let thread = new_thread("apply").spawn_scoped(scope, follow).map_err(Exit::error)?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -211,7 +212,7 @@ impl Shadow<'_> {
     }
 
     /// Follows the member until a signal, the end of `--duration` or an error. Prints the report.
-    fn run(mut self, is_interrupted: &AtomicBool) -> Result<(), Exit> {
+    fn run(mut self, is_interrupted: &AtomicBool, format: Format) -> Result<(), Exit> {
         self.identify_member().map_err(Exit::error)?;
 
         self.snapshots.scan();
@@ -226,7 +227,13 @@ impl Shadow<'_> {
         let started = Instant::now();
         let result = self.follow(&mut state, is_interrupted);
 
-        cli::print(self.report.summary(started.elapsed(), self.settings.shows_data))?;
+        let shows_data = self.settings.shows_data;
+        if format == Format::Json {
+            let error = result.as_ref().err().and_then(|exit| exit.error.as_deref());
+            cli::print_line(self.report.to_json(started.elapsed(), shows_data, error))?;
+        } else {
+            cli::print(self.report.summary(started.elapsed(), shows_data))?;
+        }
         result?;
         match self.report.verdict() {
             (0, _) => Ok(()),

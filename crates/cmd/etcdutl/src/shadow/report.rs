@@ -7,6 +7,7 @@ use super::observer::LAG_MAX;
 use api::LogIndex;
 use api::version::Version;
 use gocompat::{format_bytes, format_duration};
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -252,6 +253,53 @@ impl Report {
 
         let (_, verdict) = self.verdict();
         text + verdict + "\nA shadow does not test oxetcd's raft, network or latency.\n"
+    }
+
+    /// Returns the final report as the object that `docs/reference/json.md` describes. `error` is
+    /// what has ended the shadow early.
+    pub fn to_json(&self, elapsed: Duration, shows_data: bool, error: Option<&str>) -> Value {
+        let (code, verdict) = self.verdict();
+        let result = match code {
+            _ if error.is_some() => "error",
+            0 => "agreed",
+            EXIT_INCOMPLETE => "incomplete",
+            _ => "different",
+        };
+
+        let requests = self.kinds.iter().map(|(kind, counts)| {
+            let compared = (kind.scope() != Scope::NotCompared).then_some(counts.compared);
+            json!({"kind": kind.0, "applied": counts.applied, "compared": compared})
+        });
+        let gaps = self.gaps.iter().map(|(index, cause)| json!({"after": index, "cause": cause}));
+        let differences = self.differences.iter().map(|difference| {
+            let is_deliberate = difference.deliberate.is_some();
+            json!({"text": difference.describe(shows_data), "isDeliberate": is_deliberate})
+        });
+        let Position { committed, applied, compared, .. } = self.position;
+
+        json!({
+            "result": result,
+            "verdict": error.unwrap_or(verdict),
+            "memberVersion": self.version.map(|version| version.to_string()),
+            "isMemberOxetcd": self.is_member_oxetcd,
+            "seconds": elapsed.as_secs_f64(),
+            "requests": Value::from_iter(requests),
+            "keys": {"compared": self.coverage.compared, "total": self.coverage.total},
+            "checks": {
+                "events": self.events,
+                "ranges": self.ranges,
+                "rangeKeys": self.range_keys,
+                "hashes": self.hashes,
+                "snapshots": self.snapshots,
+            },
+            "uncomparedEntries": committed.max(applied).0.saturating_sub(compared.0),
+            "failedRequests": self.failed_requests,
+            "applyCpuSeconds": self.apply_cpu.as_secs_f64(),
+            "peakMemoryBytes": self.peak_memory_bytes,
+            "peakDiskBytes": self.peak_disk_bytes,
+            "gaps": Value::from_iter(gaps),
+            "differences": Value::from_iter(differences),
+        })
     }
 
     /// Returns the metrics in Prometheus' text format.
