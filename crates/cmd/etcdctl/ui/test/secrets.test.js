@@ -13,6 +13,9 @@ test("the words that hide a key's value also hide a value with such a field", as
     "<Password>pw</Password>",
     "postgres://app:pw@db",
     '{"cache":"redis://:pw@cache:6379/0"}',
+    "env:\n- name: DB_PASSWORD\n  value: pw",
+    "app:pw@tcp(db:3306)/app",
+    "mysql --password pw",
   ];
   const shown = [
     "The password policy has changed.",
@@ -20,6 +23,8 @@ test("the words that hide a key's value also hide a value with such a field", as
     "https://example.com:8443/users/a@example.com",
     '{"url":"http://db:80","owner":"a@example.com"}',
     "://",
+    "env:\n- name: DB_HOST\n  value: db",
+    "app@tcp(db:3306)/app",
   ];
   const values = [...hidden, ...shown];
   const { api } = await setUp(Object.fromEntries(values.map((value, n) => [`k${n}`, value])));
