@@ -46,6 +46,21 @@ fn getting_started_survives_each_loss() {
 }
 
 #[test]
+fn standby_guide_survives_the_loss_of_a_region_and_switches_back() {
+    let script = shell_blocks("docs/operations/standby.md").concat();
+    let Some(output) = run_script(&script) else { return };
+    assert!(output.contains("It has applied revision 2. Later writes"), "{output}");
+    assert!(output.ends_with("config/color\nblue\nconfig/size\nlarge\n"), "{output}");
+
+    // The columns of `member list` are ID, status, name, two URLs and whether it is a learner.
+    let rows = output.lines().map(|line| Vec::from_iter(line.split(", ")));
+    let members = rows.filter(|cells| cells.len() == 6 && cells[1] == "started");
+    let mut roles = Vec::from_iter(members.map(|cells| format!("{}={}", cells[2], cells[5])));
+    roles.sort();
+    assert_eq!(roles.join(" "), "a1=false a2=false a3=false b1=true b2=true b3=true");
+}
+
+#[test]
 fn tls_guide_keeps_clients_and_peers_apart_after_renewal() {
     let probes = r#"
         for port in 2379 2380; do
