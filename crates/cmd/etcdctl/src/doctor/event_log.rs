@@ -47,12 +47,7 @@ pub fn merge(members: &[Member]) -> Vec<Entry<'_>> {
         let Some(inspection) = &member.inspection else { continue };
         for (index, event) in inspection.events.iter().enumerate() {
             let is_lower_bound = may_be_older(member, &inspection.events[..index], event);
-
-            // The leader counts a dead member as stalled, and still says so when that one returns.
-            let is_about_former_process = is_lower_bound && event.member_id == member.id;
-            if !is_about_former_process {
-                reports.push((member, event, is_lower_bound));
-            }
+            reports.push((member, event, is_lower_bound));
         }
     }
     reports.sort_by_key(|(_, event, _)| std::cmp::Reverse(event.age_ms));

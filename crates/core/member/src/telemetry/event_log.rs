@@ -4,6 +4,7 @@
 //! however it arrives, in an entry or in a database snapshot. The event log lives only in memory:
 //! after a restart, the other members' event logs cover the past.
 
+use crate::config::request_timeout_ms;
 use crate::{Action, ActionCounts, Member, Stall, Stalls};
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{ClusterEvent, Outage};
@@ -85,6 +86,8 @@ pub struct Observation {
     members: BTreeMap<MemberId, pb::Member>,
     connected: BTreeSet<MemberId>,
     stalls: Stalls,
+    /// Time without progress that makes a stall, in milliseconds.
+    stall_after_ms: u64,
     /// The types of the active alarms.
     alarms: BTreeSet<&'static str>,
     actions: ActionCounts,
@@ -116,6 +119,7 @@ impl<T> Member<T> {
             members: members.map(|member| (MemberId(member.id), member)).collect(),
             connected: self.active_since.keys().copied().collect(),
             stalls: self.stalls.clone(),
+            stall_after_ms: request_timeout_ms(&self.config),
             alarms: self.applied.alarms().iter().map(|a| a.alarm().as_str_name()).collect(),
             actions: self.counters.actions,
         }
@@ -154,6 +158,10 @@ pub struct EventLog {
     recorded_leader: Option<(MemberId, Term)>,
     missing_leader: Option<Absence>,
     missing_peers: BTreeMap<MemberId, Absence>,
+    /// When each member, including this one, last started or returned from an outage.
+    returned_ms: BTreeMap<MemberId, u64>,
+    /// The ongoing stalls that have an event.
+    recorded_stalls: Stalls,
     next_reclaim_ms: u64,
 }
 
@@ -181,12 +189,13 @@ impl EventLog {
                 text += ", in the cluster that was recovered from it";
             }
             self.record(now_ms, Event::change(Kind::Availability, current.local_id, text));
+            self.returned_ms.insert(current.local_id, now_ms);
         }
         let previous = self.previous.take().unwrap_or_default();
 
         self.observe_peers(now_ms, &previous, &current);
-        self.observe_stalls(now_ms, &previous, &current);
         self.observe_leader(now_ms, &current);
+        self.observe_stalls(now_ms, &current);
         self.observe_actions(now_ms, &previous, &current);
 
         if previous.is_caught_up {
@@ -201,6 +210,8 @@ impl EventLog {
 
     fn observe_peers(&mut self, now_ms: u64, previous: &Observation, current: &Observation) {
         self.missing_peers.retain(|id, _| current.members.contains_key(id));
+        self.returned_ms
+            .retain(|id, _| current.members.contains_key(id) || *id == current.local_id);
 
         for &id in current.members.keys().filter(|id| **id != current.local_id) {
             if current.connected.contains(&id) {
@@ -208,6 +219,7 @@ impl EventLog {
                 if ended.is_some_and(|absence| absence.is_recorded) {
                     let text = format!("{} is reachable", current.name(id));
                     self.record(now_ms, Event::change(Kind::Availability, id, text));
+                    self.returned_ms.insert(id, now_ms);
                 }
                 continue;
             }
@@ -224,11 +236,19 @@ impl EventLog {
     }
 
     /// Records only the start of a stall, because an election clears it without proof of recovery.
-    fn observe_stalls(&mut self, now_ms: u64, previous: &Observation, current: &Observation) {
+    fn observe_stalls(&mut self, now_ms: u64, current: &Observation) {
+        self.recorded_stalls.retain(|id, stall| current.stalls.get(id) == Some(stall));
+
         for (&id, &stall) in &current.stalls {
-            let is_unreachable =
-                stall == Stall::Replication && self.missing_peers.contains_key(&id);
-            if !is_unreachable && previous.stalls.get(&id) != Some(&stall) {
+            // The leader also counts an absent member as stalled, and still says so on its return.
+            let has_just_returned =
+                self.returned_ms.get(&id).is_some_and(|ms| now_ms < ms + current.stall_after_ms);
+            let was_absent = has_just_returned || self.missing_peers.contains_key(&id);
+            if stall == Stall::Replication && was_absent {
+                continue;
+            }
+
+            if self.recorded_stalls.insert(id, stall).is_none() {
                 let text = format!("{}: {stall}", current.name(id));
                 self.record(now_ms, Event::fault(Kind::Availability, id, text));
             }
@@ -247,7 +267,9 @@ impl EventLog {
             }
             return;
         };
-        self.missing_leader = None;
+        if self.missing_leader.take().is_some_and(|absence| absence.is_recorded) {
+            self.returned_ms.insert(current.local_id, now_ms);
+        }
 
         // A member that is still joining does not know the leader's name.
         if self.recorded_leader != current.leader && current.is_caught_up {
@@ -356,6 +378,7 @@ mod tests {
             leader: Some((PEER, Term(2))),
             members: [member(1), member(2)].into(),
             connected: [PEER].into(),
+            stall_after_ms: 7000,
             ..Observation::default()
         }
     }
@@ -408,6 +431,26 @@ mod tests {
         let stalls = [(PEER, Stall::Replication)].into();
         event_log.observe(300, Observation { stalls, ..isolated() });
         assert_eq!(lines(&event_log)[2..], [format!("100 m2: {}", Stall::Wal)]);
+    }
+
+    #[test]
+    fn stall_that_an_absence_explains_is_an_event_only_if_it_persists() {
+        for (id, is_restart) in [(MemberId(1), true), (MemberId(1), false), (PEER, false)] {
+            let mut event_log = EventLog::default();
+            if !is_restart {
+                event_log.observe(0, healthy());
+                event_log.observe(10_000, isolated());
+                event_log.observe(19_000, isolated());
+            }
+
+            let mut stall_events_at = |now_ms| {
+                let stalls = [(id, Stall::Replication)].into();
+                event_log.observe(now_ms, Observation { stalls, ..healthy() });
+                lines(&event_log).iter().filter(|line| line.contains("stalled")).count()
+            };
+            let counts = [20_000, 26_999, 27_000, 28_000].map(&mut stall_events_at);
+            assert_eq!(counts, [0, 0, 1, 1], "{id:?} {is_restart}");
+        }
     }
 
     #[test]
