@@ -175,9 +175,8 @@ impl<M: MemberApi> ActiveCall<M> {
 
         let response_bytes = outcome.as_ref().ok().map(Body::message_bytes);
         let usage = self.server.services.member.usage();
-        let user = || call_metrics.credentials()?.user(usage?, self.messages.owner());
         let threshold = self.server.limits.slow_call;
-        let slow = self.log_record.log(call_metrics, user, threshold, response_bytes);
+        let slow = self.log_record.log(call_metrics, threshold, response_bytes);
 
         // Lock and Campaign are expected to wait, and so is Inspect while a peer is silent.
         if let Some(slow) = slow

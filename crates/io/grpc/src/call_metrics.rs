@@ -1,7 +1,8 @@
 //! Reports the progress of a call to the metrics and to its tracing span.
 
+use crate::call_user::CallUser;
 use crate::spans::{CallTracer, Span, SpanOrigin};
-use crate::usage::{Credentials, UsageMeter};
+use crate::usage::UsageMeter;
 use metrics::CallRecorder;
 use std::sync::Arc;
 use tonic::{Code, Status};
@@ -18,7 +19,7 @@ pub(crate) struct CallMetrics {
 struct Observers {
     span: Option<Arc<dyn Span>>,
     meter: Option<UsageMeter>,
-    credentials: Option<Credentials>,
+    user: Option<CallUser>,
 }
 
 impl CallMetrics {
@@ -41,13 +42,13 @@ impl CallMetrics {
         self.observers.get_or_insert_default().meter = Some(meter);
     }
 
-    /// Keeps the caller's credentials, in case the call is slow and its user must be logged.
-    pub fn set_credentials(&mut self, credentials: Credentials) {
-        self.observers.get_or_insert_default().credentials = Some(credentials);
+    /// Keeps the call's user, in case the call is slow and must be logged.
+    pub fn set_user(&mut self, user: CallUser) {
+        self.observers.get_or_insert_default().user = Some(user);
     }
 
-    pub fn credentials(&self) -> Option<&Credentials> {
-        self.observers.as_ref()?.credentials.as_ref()
+    pub fn user(&self) -> Option<&str> {
+        self.observers.as_ref()?.user.as_ref()?.name()
     }
 
     pub fn meter(&mut self) -> Option<&mut UsageMeter> {

@@ -138,7 +138,8 @@ impl<M: MemberApi> Waiter<M> {
 
             // The token may expire during the wait, so keep the user's name for the audit log.
             self.cleanup_caller.token = None;
-            self.cleanup_caller.common_name = principal.user_name().map(Into::into);
+            self.cleanup_caller.common_name =
+                principal.user_name().map(|name| name.to_owned().into());
 
             let key = self.contender.key.clone();
             let revoked = self.services.member.write_revoked(principal.clone(), key);

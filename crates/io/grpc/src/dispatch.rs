@@ -4,6 +4,7 @@
 use crate::Owner;
 use crate::call::{ActiveCall, Call, Step};
 use crate::call_metrics::CallMetrics;
+use crate::call_user::{CallUser, TokenUser};
 use crate::cancellation::{Cancellation, deadline_exceeded};
 use crate::handler::HttpHandler;
 use crate::header_log;
@@ -18,7 +19,7 @@ use crate::serve::{Diagnostics, Limits, Protocols};
 use crate::services::{Services, status};
 use crate::slow_log::LogRecord;
 use crate::spans::SpanOrigin;
-use crate::usage::{Credentials, UsageMeter};
+use crate::usage::UsageMeter;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -50,7 +51,7 @@ pub struct ConnectionInfo {
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
     /// The common name of the client certificate, if client certificate authentication is enabled.
-    pub common_name: Option<Arc<str>>,
+    pub common_name: Option<Arc<String>>,
     /// The client's address. It is in an `Arc` because every call keeps it for logging.
     pub remote: Option<Arc<SocketAddr>>,
     /// The client's names for limits and the audit log.
@@ -244,7 +245,9 @@ fn admit<M: MemberApi, B>(
     let gzip = fields.gzip();
     let requires_leader = fields.requires_leader();
     let span = call_metrics.as_ref().and_then(CallMetrics::span);
+    let has_token = fields.token.or(fields.authorization).is_some();
     let caller = Caller {
+        token_user: has_token.then(|| TokenUser::new(&conn.owner)),
         common_name: fields.common_name(conn),
         origin: conn.origin.clone(),
         method: method.name,
@@ -255,10 +258,10 @@ fn admit<M: MemberApi, B>(
         ..fields.caller()
     };
 
-    if let (Some(credentials), Some(call_metrics)) = (Credentials::of(&caller), &mut call_metrics)
+    if let (Some(user), Some(call_metrics)) = (CallUser::of(&caller), &mut call_metrics)
         && !method.kind.is_stream()
     {
-        call_metrics.set_credentials(credentials);
+        call_metrics.set_user(user);
     }
 
     // A stream always gets a meter, because counting may start while it is open.
@@ -387,7 +390,7 @@ impl GrpcHeaders<'_> {
 
     /// Returns the user name from the client certificate. Calls from a gateway have none, because
     /// the certificate is the gateway's own.
-    fn common_name(&self, conn: &ConnectionInfo) -> Option<Arc<str>> {
+    fn common_name(&self, conn: &ConnectionInfo) -> Option<Arc<String>> {
         if self.gateway.is_some() { None } else { conn.common_name.clone() }
     }
 
@@ -603,9 +606,10 @@ mod tests {
 
     #[test]
     fn gateway_certificate_does_not_identify_a_user() {
-        let conn = ConnectionInfo { common_name: Some("etcd".into()), ..ConnectionInfo::default() };
+        let common_name = Some(Arc::new("etcd".to_owned()));
+        let conn = ConnectionInfo { common_name, ..ConnectionInfo::default() };
         let mut headers = HeaderMap::new();
-        assert_eq!(GrpcHeaders::parse(&headers).common_name(&conn).as_deref(), Some("etcd"));
+        assert_eq!(GrpcHeaders::parse(&headers).common_name(&conn).unwrap().as_str(), "etcd");
 
         headers.insert("grpcgateway-accept", HeaderValue::from_static("*/*"));
         assert_eq!(GrpcHeaders::parse(&headers).common_name(&conn), None);

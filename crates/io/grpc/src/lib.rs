@@ -21,6 +21,7 @@
 
 mod call;
 mod call_metrics;
+mod call_user;
 mod cancellation;
 mod concurrency;
 mod conn_policy;
@@ -55,6 +56,7 @@ mod unready;
 mod usage;
 mod watch_ledger;
 
+pub use call_user::TokenUser;
 pub use dispatch::{bare_token, parse_grpc_timeout};
 pub use footprint::watcher_footprint;
 pub use gzip::deflate;

@@ -23,9 +23,12 @@ pub struct Caller {
     /// Metadata `token`, else `authorization`, without a leading `Bearer `. It is shared because it
     /// can be megabytes long and accompanies every message of a stream.
     pub token: Option<Arc<str>>,
+    /// Receives the user of `token` when the member authenticates the call.
+    pub token_user: Option<Arc<crate::TokenUser>>,
     /// The common name of the verified client certificate, if `--client-cert-auth` is enabled. Not
     /// set for calls through the gRPC gateway, because those present the gateway's own certificate.
-    pub common_name: Option<Arc<str>>,
+    /// It is a thin pointer to keep the call's future small.
+    pub common_name: Option<Arc<String>>,
     /// The client's address and certificate, also for calls through the gRPC gateway.
     pub origin: Option<Arc<Origin>>,
     /// The gRPC method that the client has called, such as `Put` or `Lock`.

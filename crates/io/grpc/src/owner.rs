@@ -2,6 +2,7 @@
 
 use futures_util::task::AtomicWaker;
 use oxetcd_net::Activity;
+use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -22,6 +23,7 @@ struct OwnerState {
     /// Bytes sent and received.
     transferred: AtomicU64,
     last_user: crate::usage::LastUser,
+    token_user: Mutex<Option<String>>,
     /// Unset if the connection counts against no connection limit.
     activity: OnceLock<Arc<Activity>>,
 }
@@ -110,6 +112,11 @@ impl Owner {
 
     pub(crate) fn last_user(&self) -> &crate::usage::LastUser {
         &self.0.last_user
+    }
+
+    /// Returns the user of the latest token that the member has accepted on this connection.
+    pub(crate) fn token_user(&self) -> &Mutex<Option<String>> {
+        &self.0.token_user
     }
 
     pub(crate) fn add_transferred(&self, bytes: usize) {

@@ -83,7 +83,6 @@ impl LogRecord {
     pub fn log(
         &self,
         call_metrics: &CallMetrics,
-        user: impl FnOnce() -> Option<String>,
         slow: Duration,
         bytes: Option<u64>,
     ) -> Option<SlowRequest> {
@@ -96,14 +95,14 @@ impl LogRecord {
         let method = call_metrics.recorder.method().path();
         let stats = request_stats(&method, &self.request, self.summary);
 
-        let user = user();
-        self.write_line(&method, user.as_deref(), &stats, elapsed, bytes);
+        let user = call_metrics.user();
+        self.write_line(&method, user, &stats, elapsed, bytes);
         if !is_slow {
             return None;
         }
 
         Some(SlowRequest {
-            client: client_name(user, self.remote.as_deref()),
+            client: client_name(user.map(str::to_owned), self.remote.as_deref()),
             method: call_metrics.recorder.method().method.to_owned(),
             request: stats.content,
             duration_ms: elapsed.as_millis() as u64,

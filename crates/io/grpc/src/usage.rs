@@ -1,6 +1,5 @@
 //! The `oxetcdpb.Usage` service, and the meters that count the traffic of calls for it.
 
-use crate::Owner;
 use crate::member_api::{Caller, MemberApi};
 use crate::services::{Services, status};
 use api::pb::oxetcdpb as pb;
@@ -94,33 +93,6 @@ pub(crate) fn client_name(user: Option<String>, remote: Option<&SocketAddr>) -> 
     }
 }
 
-/// What names the user of a call.
-pub(crate) enum Credentials {
-    Token(Arc<str>),
-    CommonName(Arc<str>),
-}
-
-impl std::fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Credentials")
-    }
-}
-
-impl Credentials {
-    pub fn of(caller: &Caller) -> Option<Credentials> {
-        let token = caller.token.clone().map(Credentials::Token);
-        token.or_else(|| caller.common_name.clone().map(Credentials::CommonName))
-    }
-
-    /// Returns the user's name, unless the token is invalid.
-    pub fn user(&self, usage: &dyn UsageApi, connection: &Owner) -> Option<String> {
-        match self {
-            Credentials::Token(token) => connection.last_user().get(usage, token),
-            Credentials::CommonName(name) => Some(name.to_string()),
-        }
-    }
-}
-
 /// The hash and the user of a connection's latest valid token, so that naming the client does not
 /// verify a JWT again for every call.
 #[derive(Debug, Default)]
@@ -153,7 +125,10 @@ impl UsageMeter {
         caller: &Caller,
         conn: &crate::dispatch::ConnectionInfo,
     ) -> UsageMeter {
-        let user = Credentials::of(caller).and_then(|known| known.user(usage, &conn.owner));
+        let user = match &caller.token {
+            Some(token) => conn.owner.last_user().get(usage, token),
+            None => caller.common_name.as_deref().cloned(),
+        };
 
         UsageMeter {
             recorder: usage.recorder().clone(),

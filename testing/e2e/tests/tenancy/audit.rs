@@ -118,6 +118,20 @@ fn slow_request_has_its_user_in_the_log_and_its_duration_in_the_audit_log() {
 }
 
 #[test]
+fn slow_request_has_its_user_although_its_token_has_since_become_invalid() {
+    let dir = TempDir::new("audit-stale-token");
+    let (server, etcdctl) = start(&dir, &["--warning-unary-request-duration=1ns"]);
+    enable_auth(&etcdctl);
+
+    // This call ends the token with which it was made, as an expiry during a slow call does.
+    as_user(&etcdctl, "root").ok("auth disable");
+
+    let is_call = |line: &&str| line.contains("request stats") && line.contains("AuthDisable");
+    let line = wait_until("the line", || server.log().lines().find(is_call).map(str::to_owned));
+    assert!(line.contains(r#""user":"root""#), "{line}");
+}
+
+#[test]
 fn log_has_the_names_of_the_client_certificate() {
     let dir = TempDir::new("audit-tls");
     let (server, etcdctl) = start_with_tls(launch(&dir), dir.path(), &billing());

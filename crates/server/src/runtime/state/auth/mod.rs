@@ -114,7 +114,11 @@ impl Auth {
             TokenStatus::Invalid | TokenStatus::Valid(_) => {}
         }
 
-        AuthOutcome::Resolved(status.into_principal(token.clone()))
+        let principal = status.into_principal(token.clone());
+        if let Some(user) = &caller.token_user {
+            user.set(&principal);
+        }
+        AuthOutcome::Resolved(principal)
     }
 
     /// Returns the user of a valid token. Unlike authentication, this logs nothing.
