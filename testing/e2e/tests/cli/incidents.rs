@@ -328,6 +328,30 @@ fn suspended_member_is_not_taken_for_healthy() {
     Report::wait_for(&etcdctl, &["unreachable"]).assert_first_problem(&["m3"]);
 }
 
+#[test]
+fn go_member_behind_a_firewall_is_running_unless_it_is_frozen() {
+    let Some(reference) = Reference::find() else { return };
+    let go = reference.program("3.7", "etcd");
+
+    for first in [go.clone(), oxetcd_binary()] {
+        // Like a firewall that drops packets, this port neither refuses nor responds.
+        let firewall = TcpListener::bind("127.0.0.1:0").unwrap();
+        let hidden = format!("--advertise-client-urls=http://{}", firewall.local_addr().unwrap());
+
+        let dir = TempDir::for_cluster("firewalled-go");
+        let binaries = [first, go.clone(), go.clone()];
+        let cluster = TestCluster::bootstrap_with(&binaries, dir.path(), |n, launch| {
+            if n == 2 { launch.with_flags(&[&hidden]) } else { launch }
+        });
+        let etcdctl = Etcdctl::new(&cluster.url(0)).with("--command-timeout=5s");
+        Report::wait_for(&etcdctl, &["reach"]).assert_first_problem(&["m3", "it is running"]);
+
+        cluster.server(2).pause();
+        let output = etcdctl.run("check doctor");
+        assert!(output.code == Some(1) && !output.out.contains("it is running"), "{output:?}");
+    }
+}
+
 /// A client that disconnects causes a SIGPIPE, and a recovery executes the program again.
 #[test]
 fn member_survives_sigpipe_while_it_restarts_itself() {

@@ -2,7 +2,8 @@
 //! share of the timeout. In the doctor, a member that appears to work gets a whole request timeout
 //! for each step, because it may only have a slow disk.
 
-use super::{Diagnostics, Hash, Liveness, Member, Scrape, State, progress, reachability, space};
+use super::{Diagnostics, Hash, Liveness, Member, Scrape, State};
+use super::{heartbeats, progress, reachability, space};
 use crate::globals::Ctl;
 use crate::hints::{self, HintContext};
 use crate::metrics::Metrics;
@@ -199,6 +200,8 @@ pub(super) async fn members_of(
         }
     }
 
+    heartbeats::observe(&mut members, &ctl.context, timeouts.share * 3).await;
+
     // Some reports have waited seconds for a member that does not respond.
     let now = Instant::now();
     for member in &mut members {
@@ -208,7 +211,8 @@ pub(super) async fn members_of(
     // Open peer connections do not show that a hung member works.
     reachability::set_liveness(&mut members);
     for member in &mut members {
-        if member.is_hung && member.state.is_err() && member.liveness == Liveness::Connected {
+        let is_hung = member.is_hung && member.state.is_err() && !member.is_sending;
+        if is_hung && member.liveness == Liveness::Connected {
             member.liveness = Liveness::Unknown;
         }
     }
@@ -692,7 +696,7 @@ fn parse_status(status: pb::StatusResponse, mut members: Vec<pb::Member>) -> (u6
     (header.member_id, status.is_learner, state)
 }
 
-async fn metrics(endpoint: &str, context: &HintContext) -> Result<Scrape, String> {
+pub(super) async fn metrics(endpoint: &str, context: &HintContext) -> Result<Scrape, String> {
     let tls_settings = web::tls_for_endpoint(&context.config, endpoint);
     let before = SystemTime::now();
     let page = web::fetch(endpoint, tls_settings, "/metrics").await?;

@@ -18,6 +18,7 @@ mod backup;
 mod diagnose;
 pub mod event_log;
 mod gather;
+mod heartbeats;
 mod migration;
 mod placement;
 mod progress;
@@ -68,6 +69,8 @@ pub struct Member {
     pub liveness: Liveness,
     /// Whether the process has accepted a request for its status, and has not responded.
     pub is_hung: bool,
+    /// Whether its peers receive raft messages from it, although it is silent toward this host.
+    pub is_sending: bool,
     /// Whether the member has refused its status, because it needs other credentials.
     pub needs_login: bool,
     /// The stage in which the running member makes no progress, according to itself or the leader.
@@ -227,6 +230,7 @@ impl Default for Member {
             direct_error: None,
             liveness: Liveness::Unknown,
             is_hung: false,
+            is_sending: false,
             needs_login: false,
             stall: None,
             probe: None,

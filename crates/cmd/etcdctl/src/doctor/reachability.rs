@@ -5,7 +5,6 @@
 
 use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_leaderless_by_metrics, names};
-use super::gather::METRICS_TIMED_OUT;
 use super::{Diagnostics, Finding, Member, trust};
 use crate::text;
 use api::pb::oxetcdpb::{Outage, PeerLink, PeerProcess};
@@ -122,13 +121,12 @@ fn fails_all_requests(members: &[Member], id: u64) -> bool {
         return probes.iter().all(|link| !link.dial_error.is_empty());
     }
 
-    // Go etcd does not probe its peers. A running member would refuse a request or respond to it.
-    let is_silent = |member: &Member| member.scrape.as_ref().is_err_and(|e| e == METRICS_TIMED_OUT);
-    members.iter().any(|member| member.id == id && is_silent(member))
+    // Go etcd does not probe its peers.
+    members.iter().any(|member| member.id == id && member.is_silent() && !member.is_sending)
 }
 
 /// Returns whether no advertised client URL works, as from outside the cluster's network.
-fn is_host_outside(members: &[Member]) -> bool {
+pub(super) fn is_host_outside(members: &[Member]) -> bool {
     !members.iter().any(|member| member.is_advertised && member.is_direct())
 }
 
