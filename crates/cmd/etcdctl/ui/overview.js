@@ -142,12 +142,18 @@ async function runFullCheck() {
 }
 
 /** Returns sentences that say what a full check has covered and found. */
-function describeCheck({ hasStatus, hashed, unhashed, problems, findings }) {
+function describeCheck({ hasStatus, groups, unhashed, problems, findings }) {
   if (!hasStatus) return "The check could not run, because no member returned its status.";
 
+  // Only the members of one group have comparable hashes.
+  const compared = groups.filter((group) => group.length > 1).map((group) => group.join(", "));
   const sentences = [];
-  if (hashed.length < 2) sentences.push("No data was compared.");
-  else sentences.push(`Compared the data of ${hashed.join(", ")}.`);
+  if (compared.length === 0) sentences.push("No data was compared.");
+  else sentences.push(`Compared the data of ${compared.join(", and separately of ")}.`);
+  if (groups.length > 1) {
+    const sides = groups.map((group) => group.join(", ")).join(" with ");
+    sentences.push(`Could not compare ${sides}, because their compactions or clusters differ.`);
+  }
   if (unhashed.length > 0) sentences.push(`Did not read the data of ${unhashed.join(", ")}.`);
 
   const known = problems - findings.filter(isProblem).length;

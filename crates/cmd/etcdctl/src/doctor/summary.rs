@@ -4,7 +4,7 @@
 use super::diagnose::{states, voters};
 use super::{Diagnostics, Member, Quota};
 use crate::globals::Ctl;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Diagnostics {
     /// Returns the diagnostics of `members`, without hashes.
@@ -73,6 +73,17 @@ impl Diagnostics {
     /// Returns the types of the active alarms.
     pub fn alarm_types(&self) -> BTreeSet<String> {
         self.active_alarms().into_iter().map(|(alarm, _)| alarm).collect()
+    }
+
+    /// Returns the groups of members whose hashes can be compared. A hash covers only the revisions
+    /// after the last compaction, so a member that is at another one is in another group.
+    pub fn comparable_groups(&self) -> Vec<Vec<&Member>> {
+        let mut groups = BTreeMap::<_, Vec<&Member>>::new();
+        for (member, state) in states(self) {
+            let Some(hash) = member.hash else { continue };
+            groups.entry((state.cluster, hash.compacted)).or_default().push(member);
+        }
+        groups.into_values().collect()
     }
 
     /// Returns the member that has used the largest part of its quota.

@@ -258,16 +258,19 @@ pub async fn full_check(console: &Console) -> Value {
     // The check works on a copy, because samples must continue while it reads the databases.
     let roster = console.monitor.lock().await.sampler.roster();
     let diagnostics = roster.examine(&console.ctl).await;
+    describe_check(&diagnostics)
+}
 
-    let names = |is_hashed: bool| {
-        let members = diagnostics.current().filter(|member| member.hash.is_some() == is_hashed);
-        Vec::from_iter(members.map(Member::display_name))
-    };
+fn describe_check(diagnostics: &Diagnostics) -> Value {
+    let names = |members: &[&Member]| Vec::from_iter(members.iter().map(|m| m.display_name()));
+    let groups = diagnostics.comparable_groups();
+    let unhashed = Vec::from_iter(diagnostics.current().filter(|member| member.hash.is_none()));
+
     json!({
-        "findings": describe_findings(&doctor::diagnose(&diagnostics)),
+        "findings": describe_findings(&doctor::diagnose(diagnostics)),
         "hasStatus": diagnostics.has_status(),
-        "hashed": names(true),
-        "unhashed": names(false),
+        "groups": Vec::from_iter(groups.iter().map(|group| names(group))),
+        "unhashed": names(&unhashed),
     })
 }
 
@@ -332,4 +335,25 @@ pub async fn sizes(console: &Console, prefix: Bytes) -> Result<Value, Failure> {
 
     let children = Vec::from_iter(sizes.children.iter().map(describe));
     Ok(json!({"total": sizes.total.as_ref().map(describe), "children": children}))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_at_different_compact_revisions_are_not_compared() {
+        let member = |(id, compacted): (u64, Option<i64>)| Member {
+            id,
+            name: format!("m{id}"),
+            state: Ok(State::default()),
+            hash: compacted.map(|compacted| doctor::Hash { compacted, ..Default::default() }),
+            ..Member::default()
+        };
+        let members = (1..).zip([Some(5), Some(7), Some(5), None]).map(member).collect();
+
+        let check = describe_check(&Diagnostics { members, ..Diagnostics::default() });
+        assert_eq!(check["groups"], json!([["m1", "m3"], ["m2"]]));
+        assert_eq!(check["unhashed"], json!(["m4"]));
+    }
 }

@@ -1,7 +1,7 @@
 // During an outage, silence is not shown as health, nor a bound as an exact time.
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { onlyFirst, test } from "./cases.js";
+import { onlyFirst, setUp, test } from "./cases.js";
 import {
   PROGRAMS,
   REFERENCE,
@@ -37,6 +37,19 @@ test("a full check outlives the given endpoint, and says what it could not check
   await Promise.all(cluster.members.slice(1).map(kill));
   await press("Run full check");
   await see("The check could not run", "Full check");
+});
+
+test("a full check does not claim to have compared members at different compactions", async () => {
+  const { page, api, see, press } = await setUp();
+  const check = { ...(await api("doctor")), groups: [["m1", "m3"], ["m2"]] };
+  await page.route("**/api", (route) =>
+    route.request().postDataJSON().action === "doctor"
+      ? route.fulfill({ json: check })
+      : route.continue(),
+  );
+
+  await press("Run full check");
+  await see("Compared the data of m1, m3. Could not compare m1, m3 with m2,", "Full check");
 });
 
 test(
