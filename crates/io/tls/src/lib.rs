@@ -13,6 +13,7 @@
 //! | `x509` | certificate parsing and chain verification, compatible with Go's `crypto/x509` |
 //! | `verify` | authenticating the other side: chain, then allow lists and revocation |
 //! | `server` · `client` · `limiter` | handshakes, and per-thread limits on them |
+//! | `rejection` · `client_chain` | why a client was rejected, or would be |
 //! | `cork` | coalescing writes into fewer system calls and TLS records |
 //! | `sni` | accepting server names that are not host names |
 //! | `address` | checking a peer's certificate against its source address |
@@ -25,6 +26,7 @@
 
 mod address;
 mod client;
+mod client_chain;
 mod cork;
 #[doc(hidden)]
 pub mod decoders;
@@ -35,6 +37,7 @@ mod limiter;
 mod material;
 mod p521;
 pub mod pem;
+mod rejection;
 mod self_signed;
 mod server;
 mod settings;
@@ -45,11 +48,13 @@ mod x509;
 
 pub use address::{ReverseLookup, check_address};
 pub use client::{Client, ClientStream, HandshakeError, HandshakeErrorKind};
+pub use client_chain::{ClientChain, Refusal};
 pub use cork::{Cork, Corked, cork};
 pub use errors::{alert, format_error, format_time};
 pub use files::{Stamp, read_file, stamp};
 pub use limiter::{Evicted, HandshakeLimiter};
 pub use material::{check_cert_host, read_cert_summary};
+pub use rejection::RejectionKind;
 pub use self_signed::{SelfSignedCert, self_signed_cert, self_signed_pem};
 pub use server::{Rejected, Server, ServerStream, peer_cert_names};
 pub use settings::{Pem, Settings, Version};

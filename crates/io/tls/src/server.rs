@@ -1,11 +1,13 @@
 //! The server side of a TLS handshake.
 
-use crate::errors::format_error;
+use crate::client_chain::ClientChain;
+use crate::errors::{format_error, format_time};
 use crate::limiter::{Evicted, HandshakeLimiter};
+use crate::rejection::RejectionKind;
 use crate::sni::{self, MaskedStream};
 use crate::store::CertStore;
 use crate::verify::{Verifier, VerifyReport};
-use crate::x509::{CertNames, Certificate};
+use crate::x509::{CertNames, CertSummary, Certificate};
 use rustls::ServerConfig;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
@@ -41,8 +43,10 @@ pub struct Rejected {
     pub error: String,
     /// The server name that the client requested through SNI.
     pub server_name: String,
-    /// The names in the client's certificate, if it presented one.
-    pub names: Option<CertNames>,
+    /// The client's certificate, if it presented one.
+    pub cert: Option<CertSummary>,
+    /// The kind of rejection, or `None` if the client has left or stayed silent.
+    pub kind: Option<RejectionKind>,
     /// Whether the client simply disconnected, which is logged only at debug level.
     pub disconnected: bool,
 }
@@ -150,13 +154,18 @@ impl Server {
 
         let details = report.take();
         let disconnected = details.error.is_none() && error.kind() == io::ErrorKind::UnexpectedEof;
-        let names = details.peer_cert.map(|cert| cert.names);
         Err(Rejected {
             error: details.error.unwrap_or_else(|| format_error(&error)),
             server_name,
-            names,
+            cert: details.peer_cert,
+            kind: details.kind.or_else(|| RejectionKind::of_handshake(&error)),
             disconnected,
         })
+    }
+
+    /// Returns the verified certificates of the client of `stream`, if it has presented any.
+    pub fn client_chain<S>(&self, stream: &ServerStream<S>) -> Option<ClientChain> {
+        ClientChain::of(stream, &self.store)
     }
 
     async fn accept<S>(
@@ -187,10 +196,14 @@ impl Server {
 
 /// Returns the names in the client's verified certificate, or `None` if it presented none.
 pub fn peer_cert_names<S>(stream: &ServerStream<S>) -> Option<CertNames> {
+    peer_cert(stream).map(|cert| cert.names)
+}
+
+fn peer_cert<S>(stream: &ServerStream<S>) -> Option<CertSummary> {
     let (_, connection) = stream.get_ref();
     let leaf = connection.peer_certificates()?.first()?;
     // The certificate already parsed successfully during verification.
-    Certificate::parse(leaf).ok().map(|leaf| leaf.names())
+    Certificate::parse(leaf).ok().map(|leaf| leaf.summary())
 }
 
 impl std::fmt::Display for Rejected {
@@ -201,11 +214,12 @@ impl std::fmt::Display for Rejected {
 impl std::error::Error for Rejected {}
 
 impl Rejected {
-    /// Creates a rejection for a connection that has already completed its handshake.
+    /// Creates a rejection for a certificate that has passed the handshake, but is not allowed.
     pub fn after_handshake<S>(stream: &ServerStream<S>, error: String) -> Rejected {
         let (_, connection) = stream.get_ref();
         let server_name = connection.server_name().unwrap_or_default().to_owned();
-        Rejected { error, server_name, names: peer_cert_names(stream), disconnected: false }
+        let kind = Some(RejectionKind::NotAllowed);
+        Rejected { error, server_name, cert: peer_cert(stream), kind, disconnected: false }
     }
 
     /// Returns whether the handshake timed out.
@@ -213,9 +227,10 @@ impl Rejected {
         self.error == format_error(&io::Error::from(io::ErrorKind::TimedOut))
     }
 
-    /// Logs the rejection in Go etcd's format. `endpoint` is `client` or `peer`.
+    /// Logs the rejection in Go etcd's format, and adds the certificate's name, issuer and expiry.
+    /// `endpoint` is `client` or `peer`.
     pub fn log(&self, endpoint: &str, remote: &str) {
-        let Rejected { error, server_name, names, disconnected } = self;
+        let Rejected { error, server_name, cert, disconnected, .. } = self;
         let error = error.as_str();
         let server_name = server_name.as_str();
         let addresses =
@@ -223,12 +238,15 @@ impl Rejected {
 
         macro_rules! rejected {
             ($level:ident, $text:literal) => {
-                match names {
-                    Some(names) => tracing::$level!(
+                match cert {
+                    Some(cert) => tracing::$level!(
                         "remote-addr" = remote,
                         "server-name" = server_name,
-                        "ip-addresses" = ?addresses(names),
-                        "dns-names" = ?names.dns,
+                        "ip-addresses" = ?addresses(&cert.names),
+                        "dns-names" = ?cert.names.dns,
+                        "cert-name" = cert.names.primary(),
+                        "cert-issuer" = cert.issuer,
+                        "cert-not-after" = format_time(cert.not_after),
                         error,
                         $text
                     ),

@@ -5,6 +5,7 @@
 use crate::client::HandshakeErrorKind;
 use crate::keys::{KeyType, SCHEMES};
 use crate::material::{Material, Roots};
+use crate::rejection::RejectionKind;
 use crate::settings::Settings;
 use crate::sni;
 use crate::x509::{self, CertSummary, Certificate, Usage, VerifyError};
@@ -38,6 +39,8 @@ pub(crate) struct VerifyDetails {
     pub error: Option<String>,
     /// The kind of rejection, if the chain was at fault.
     pub reason: Option<HandshakeErrorKind>,
+    /// The kind of rejection, as a listener reports it. It is set together with `error`.
+    pub kind: Option<RejectionKind>,
 }
 
 impl VerifyReport {
@@ -47,7 +50,13 @@ impl VerifyReport {
 
     /// Records `message` and returns `error`, which selects the alert.
     fn reject(&self, message: String, error: CertificateError) -> Error {
-        self.0.lock().error = Some(message);
+        self.reject_as(RejectionKind::of_certificate(&error), message, error)
+    }
+
+    fn reject_as(&self, kind: RejectionKind, message: String, error: CertificateError) -> Error {
+        let mut details = self.0.lock();
+        details.kind = Some(kind);
+        details.error = Some(message);
         error.into()
     }
 }
@@ -93,7 +102,8 @@ impl Verifier {
         }
 
         if !self.is_allowed(leaf) {
-            return Err(reject("client certificate authentication failed".into()));
+            let message = "client certificate authentication failed".into();
+            return Err(self.report.reject_as(RejectionKind::NotAllowed, message, BAD_CERTIFICATE));
         }
 
         let Some(revoked) = &self.material.revoked else { return Ok(()) };

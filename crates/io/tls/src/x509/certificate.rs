@@ -129,6 +129,7 @@ impl Certificate {
         CertSummary {
             names: self.names(),
             issuer: self.issuer.common_name.clone(),
+            issuer_key_id: self.extensions.authority_key_id.clone(),
             not_before: system_time(self.not_before),
             not_after: system_time(self.not_after),
         }

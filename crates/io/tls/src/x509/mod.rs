@@ -36,12 +36,22 @@ pub struct CertNames {
     pub uris: Vec<String>,
 }
 
+impl CertNames {
+    /// Returns the common name, or else the first URI or DNS name, or else an empty string.
+    pub fn primary(&self) -> &str {
+        let mut names = std::iter::once(&self.common_name).chain(&self.uris).chain(&self.dns);
+        names.find(|name| !name.is_empty()).map_or("", String::as_str)
+    }
+}
+
 /// A summary of a certificate for diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertSummary {
     pub names: CertNames,
     /// The issuer's common name. Empty if it has none.
     pub issuer: String,
+    /// The authority key identifier, which tells CAs of the same name apart. It may be empty.
+    pub issuer_key_id: Vec<u8>,
     pub not_before: SystemTime,
     pub not_after: SystemTime,
 }
