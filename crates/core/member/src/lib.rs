@@ -89,4 +89,4 @@ pub use storage::wal_writer::{WalSynced, WalTask, WalWriter};
 
 pub use telemetry::actions::{Action, ActionCounts};
 pub use telemetry::stats::{Counters, MemberStats};
-pub use telemetry::{activity, event_log};
+pub use telemetry::{activity, connections, event_log, rejections};

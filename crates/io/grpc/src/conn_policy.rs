@@ -22,6 +22,7 @@
 //! because h2 flushes only between frames and always after it has read.
 
 use crate::Owner;
+use crate::clients::Registration;
 use crate::frames::{self, Frame, GoAway, Kind, PREFACE, Scanner};
 use crate::inbound::Inbound;
 use crate::memory::{Purpose, Reservation};
@@ -87,6 +88,8 @@ pub(crate) struct PolicyStream<S> {
     /// Counts against the connection limit and the memory limit. It is kept here because a
     /// websocket outlives hyper's connection.
     _slot: Option<(OwnedSemaphorePermit, Reservation)>,
+    /// Lists the connection in `etcdctl clients`.
+    _registration: Option<Registration>,
 }
 
 #[derive(Debug)]
@@ -337,6 +340,7 @@ impl<S> PolicyStream<S> {
             reservation,
             closing: None,
             _slot: None,
+            _registration: None,
         }
     }
 
@@ -359,6 +363,11 @@ impl<S> PolicyStream<S> {
         let reservation = Reservation::new(memory.owner());
         reservation.owner().track(slot.activity);
         PolicyStream { _slot: Some((slot.permit, memory)), reservation, ..self }
+    }
+
+    /// Keeps the connection listed until it is dropped, which for a WebSocket is after the upgrade.
+    pub(crate) fn registered(self, registration: Option<Registration>) -> PolicyStream<S> {
+        PolicyStream { _registration: registration, ..self }
     }
 
     /// Processes bytes from the client. Returns how many leading bytes hyper may read unchanged.

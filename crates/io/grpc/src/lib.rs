@@ -23,6 +23,7 @@ mod call;
 mod call_metrics;
 mod call_user;
 mod cancellation;
+mod clients;
 mod concurrency;
 mod conn_policy;
 #[doc(hidden)]
@@ -57,6 +58,7 @@ mod usage;
 mod watch_ledger;
 
 pub use call_user::TokenUser;
+pub use clients::ClientRegistry;
 pub use dispatch::{bare_token, parse_grpc_timeout};
 pub use footprint::watcher_footprint;
 pub use gzip::deflate;

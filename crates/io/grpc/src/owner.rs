@@ -24,6 +24,7 @@ struct OwnerState {
     transferred: AtomicU64,
     last_user: crate::usage::LastUser,
     token_user: Mutex<Option<String>>,
+    watchers: AtomicU64,
     /// Unset if the connection counts against no connection limit.
     activity: OnceLock<Arc<Activity>>,
 }
@@ -117,6 +118,11 @@ impl Owner {
     /// Returns the user of the latest token that the member has accepted on this connection.
     pub(crate) fn token_user(&self) -> &Mutex<Option<String>> {
         &self.0.token_user
+    }
+
+    /// Returns the number of watchers in all streams of this connection.
+    pub(crate) fn watchers(&self) -> &AtomicU64 {
+        &self.0.watchers
     }
 
     pub(crate) fn add_transferred(&self, bytes: usize) {

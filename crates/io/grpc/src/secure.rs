@@ -1,6 +1,7 @@
 //! Sets up an accepted client connection as plaintext or TLS, or detects which of the two the
 //! client uses. This runs on the thread that will serve the connection.
 
+use crate::ClientRegistry;
 use crate::conn_policy::PREFACE_TIMEOUT;
 use crate::dispatch::ConnectionInfo;
 use crate::memory::{Purpose, Reservation};
@@ -11,7 +12,9 @@ use oxetcd_net::{BoxedIo, Io};
 use rustix::net::RecvFlags;
 use std::io;
 use std::sync::Arc;
-use tls::{HandshakeLimiter, Rejected, ReverseLookup, Server, ServerStream, check_address};
+use tls::{
+    ClientChain, HandshakeLimiter, Rejected, ReverseLookup, Server, ServerStream, check_address,
+};
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
@@ -60,12 +63,14 @@ impl std::fmt::Debug for Security {
 pub(crate) struct Secured {
     pub io: BoxedIo,
     pub conn: ConnectionInfo,
+    /// The client's certificates, if it has presented any.
+    pub chain: Option<ClientChain>,
 }
 
 impl Secured {
     fn plain(stream: impl Socket) -> Secured {
         let conn = ConnectionInfo::plain(&stream);
-        Secured { io: Box::new(stream), conn }
+        Secured { io: Box::new(stream), conn, chain: None }
     }
 }
 
@@ -142,7 +147,8 @@ impl Security {
     }
 
     /// Registers `stream` with the current runtime, and performs the TLS handshake if needed.
-    /// Returns `None` if the client disconnected or was rejected. Rejections are logged.
+    /// Returns `None` if the client disconnected or was rejected. Rejections are logged, and
+    /// recorded in `clients`.
     ///
     /// The future is boxed, so that an open connection does not keep the handshake's memory.
     pub(crate) fn accept<'a>(
@@ -150,6 +156,7 @@ impl Security {
         stream: Stream,
         handshakes: &'a HandshakeLimiter,
         memory: &'a mut Reservation,
+        clients: Option<&'a ClientRegistry>,
     ) -> BoxFuture<'a, Option<Secured>> {
         let log = |e: io::Error| tracing::warn!(error = %e, "failed to serve a client connection");
 
@@ -157,11 +164,11 @@ impl Security {
             match stream {
                 Stream::Tcp(stream) => {
                     let socket = TcpStream::from_std(stream).map_err(log).ok()?;
-                    self.secure(socket, handshakes, memory).await
+                    self.secure(socket, handshakes, memory, clients).await
                 }
                 Stream::Unix(stream) => {
                     let socket = UnixStream::from_std(stream).map_err(log).ok()?;
-                    self.secure(socket, handshakes, memory).await
+                    self.secure(socket, handshakes, memory, clients).await
                 }
             }
         })
@@ -172,13 +179,18 @@ impl Security {
         stream: S,
         handshakes: &HandshakeLimiter,
         memory: &mut Reservation,
+        clients: Option<&ClientRegistry>,
     ) -> Option<Secured> {
         match self {
             Security::Plain => Some(Secured::plain(stream)),
-            Security::Tls(policy) => policy.accept(stream, handshakes, memory).await,
+            Security::Tls(policy) => policy.accept(stream, handshakes, memory, clients).await,
             Security::Either(policy) => {
-                match timeout(PREFACE_TIMEOUT, stream.peek()).await {
-                    Ok(Ok(Some(HANDSHAKE))) => policy.accept(stream, handshakes, memory).await,
+                let first_byte = timeout(PREFACE_TIMEOUT, stream.peek()).await;
+
+                match first_byte {
+                    Ok(Ok(Some(HANDSHAKE))) => {
+                        policy.accept(stream, handshakes, memory, clients).await
+                    }
                     Ok(Ok(Some(_))) => Some(Secured::plain(stream)),
                     // The client disconnected.
                     Ok(Ok(None) | Err(_)) => None,
@@ -209,6 +221,7 @@ impl TlsPolicy {
         stream: S,
         handshakes: &HandshakeLimiter,
         memory: &mut Reservation,
+        clients: Option<&ClientRegistry>,
     ) -> Option<Secured> {
         let remote = stream.remote();
         let local = stream.local();
@@ -224,15 +237,22 @@ impl TlsPolicy {
         let result = match self.server.handshake(stream, handshakes, reserve).await {
             Ok(stream) => {
                 memory.set(Purpose::State, TLS_CONNECTION_BYTES);
-                let admitted = self.admit(&stream, remote).await;
-                admitted.map(|conn| (stream, ConnectionInfo { local, ..conn }))
+                let chain = self.server.client_chain(&stream);
+                let names = chain.as_ref().map(|chain| &chain.summary().names);
+
+                let admitted = self.admit(&stream, names, remote).await;
+                admitted.map(|conn| (stream, ConnectionInfo { local, ..conn }, chain))
             }
             Err(rejected) => Err(rejected),
         };
 
         match result {
-            Ok((stream, conn)) => Some(Secured { io: Box::new(stream), conn }),
+            Ok((stream, conn, chain)) => Some(Secured { io: Box::new(stream), conn, chain }),
             Err(rejected) => {
+                if let Some(clients) = clients {
+                    clients.record_handshake(remote, &rejected);
+                }
+
                 let remote = remote.map_or_else(|| "@".to_owned(), |address| address.to_string());
                 rejected.log("client", &remote);
                 if rejected.was_silent() {
@@ -247,26 +267,26 @@ impl TlsPolicy {
     async fn admit<S>(
         &self,
         stream: &ServerStream<S>,
+        names: Option<&tls::CertNames>,
         remote: Option<std::net::SocketAddr>,
     ) -> Result<ConnectionInfo, Rejected> {
         const SKIP_OPTION: &str =
             "client-transport-security.skip-client-san-verification in the configuration file";
 
-        let names = tls::peer_cert_names(stream);
-        if let (Some(names_of), Some(names), Some(remote)) = (&self.addresses, &names, remote) {
+        if let (Some(names_of), Some(names), Some(remote)) = (&self.addresses, names, remote) {
             let result = check_address(names, remote.ip(), names_of, SKIP_OPTION).await;
             result.map_err(|error| Rejected::after_handshake(stream, error))?;
         }
 
         let address = remote.map(|address| address.to_string());
         let mut origin = Origin { address, ..Origin::default() };
-        if let Some(names) = &names {
+        if let Some(names) = names {
             origin.common_name = certificate_name(names);
             origin.uris = names.uris.clone();
         }
 
         let common_name = match names {
-            Some(names) if self.client_cert_auth => Some(names.common_name.into()),
+            Some(names) if self.client_cert_auth => Some(names.common_name.clone().into()),
             _ => None,
         };
         Ok(ConnectionInfo {

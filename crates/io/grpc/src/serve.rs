@@ -384,13 +384,17 @@ impl<M: MemberApi> Server<M> {
 
         let mut stop = self.state.stop.clone();
         let owner = memory.owner().clone();
+        let clients = self.state.services.member.usage().map(|usage| usage.clients().clone());
         let secured = tokio::select! {
             biased;
             () = std::future::poll_fn(|cx| owner.poll_closed(cx)) => return,
-            secured = security.accept(stream, &self.handshakes, &mut memory) => secured,
+            secured = security.accept(stream, &self.handshakes, &mut memory, clients.as_deref()) => secured,
             _ = stop.wait_for(|stop| *stop) => return,
         };
-        let Some(Secured { io: mut stream, conn }) = secured else { return };
+        let Some(Secured { io: mut stream, conn, chain }) = secured else { return };
+
+        let conn = ConnectionInfo { owner: owner.clone(), ..conn };
+        let registration = clients.map(|clients| clients.register(&conn, chain));
 
         if is_hidden && let Some(visibility) = &mut visibility {
             let visible = crate::unready::until(visibility, true);
@@ -418,14 +422,11 @@ impl<M: MemberApi> Server<M> {
         let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());
         let (stream, cork) = tls::cork(stream);
         let stream = PolicyStream::new(stream, min_time, conn.remote.as_deref().copied())
-            .admitted(slot, memory);
+            .admitted(slot, memory)
+            .registered(registration);
 
         let builder = self.builders.select(protocols, conn.is_encrypted);
-        let service = ConnectionHandler {
-            server: self.state,
-            protocols,
-            conn: ConnectionInfo { owner: stream.owner(), ..conn },
-        };
+        let service = ConnectionHandler { server: self.state, protocols, conn };
         let io = TokioIo::new(stream);
 
         // hyper-util ignores `http1_only` and `http2_only` when upgrades are enabled. Only the

@@ -1,5 +1,6 @@
 //! The `oxetcdpb.Usage` service, and the meters that count the traffic of calls for it.
 
+use crate::ClientRegistry;
 use crate::member_api::{Caller, MemberApi};
 use crate::services::{Services, status};
 use api::pb::oxetcdpb as pb;
@@ -18,6 +19,8 @@ use tonic::Status;
 pub trait UsageApi: Sync {
     /// Returns the recorder that all network threads of the member share.
     fn recorder(&self) -> &Arc<UsageRecorder>;
+    /// Returns the registry of the member's connections.
+    fn clients(&self) -> &Arc<ClientRegistry>;
     /// Returns the user of a valid auth token.
     fn user(&self, token: &str) -> Option<String>;
     /// Checks that `caller` has the root role, and returns the header for the response.

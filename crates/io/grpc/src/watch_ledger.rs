@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use pb::watch_request::RequestUnion;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tonic::Status;
 
 /// Bytes of a response to a request while it waits in the stream's outbox.
@@ -31,11 +32,38 @@ struct Charges {
     /// Memory charged for responses that may be unread: one charge for each request since the
     /// stream's outbox was last empty.
     unread: Vec<Charge>,
+    count: WatcherCount,
+}
+
+/// One stream's part of its connection's number of watchers.
+#[derive(Debug, Default)]
+struct WatcherCount {
+    connection: Owner,
+    counted: u64,
+}
+
+impl WatcherCount {
+    fn set(&mut self, watchers: usize) {
+        let before = std::mem::replace(&mut self.counted, watchers as u64);
+        self.connection.watchers().fetch_add(self.counted.wrapping_sub(before), Ordering::Relaxed);
+    }
+}
+
+impl Drop for WatcherCount {
+    fn drop(&mut self) {
+        self.set(0);
+    }
 }
 
 impl WatchLedger {
     pub fn new(owner: &Owner) -> WatchLedger {
-        let charges = Charges { account: Account::new(owner), ..Charges::default() };
+        let charges = Charges {
+            account: Account::new(owner),
+            creating: VecDeque::new(),
+            watchers: BTreeMap::new(),
+            unread: Vec::new(),
+            count: WatcherCount { connection: owner.clone(), counted: 0 },
+        };
         WatchLedger(Arc::new(Mutex::new(charges)))
     }
 
@@ -65,16 +93,16 @@ impl WatchLedger {
             return;
         }
 
-        let Charges { creating, watchers, .. } = &mut *self.0.lock();
+        let Charges { creating, watchers, count, .. } = &mut *self.0.lock();
         if !response.created {
             watchers.remove(&response.watch_id);
-            return;
-        }
-
-        let Some(charge) = creating.pop_front() else { return };
-        if !response.canceled {
+        } else if let Some(charge) = creating.pop_front()
+            && !response.canceled
+        {
             watchers.insert(response.watch_id, charge);
         }
+
+        count.set(watchers.len());
     }
 
     /// Releases the charges for unread responses.
@@ -88,8 +116,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_live_watchers_stay_charged() {
-        let ledger = WatchLedger::default();
+    fn only_live_watchers_stay_charged_and_counted() {
+        let owner = Owner::default();
+        let ledger = WatchLedger::new(&owner);
         let create = pb::WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(Default::default())),
         };
@@ -112,5 +141,10 @@ mod tests {
         let charges = ledger.0.lock();
         assert!(charges.watchers.keys().eq([&1]));
         assert!(charges.creating.is_empty() && charges.unread.is_empty());
+        assert_eq!(owner.watchers().load(Ordering::Relaxed), 1);
+
+        drop(charges);
+        drop(ledger);
+        assert_eq!(owner.watchers().load(Ordering::Relaxed), 0);
     }
 }

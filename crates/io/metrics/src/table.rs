@@ -210,6 +210,9 @@ table! {
     LIMITS_REACHED: CounterVec = CounterVec::new(&["limit"]),
         "oxetcd_limit_reached_total",
         "The number of times that a built-in limit has delayed, refused or disconnected a client.";
+    CLIENT_REJECTIONS: CounterVec = CounterVec::new(&["reason"]),
+        "oxetcd_client_rejections_total",
+        "The number of TLS handshakes and logins of clients that were rejected.";
     INDEX_MEMORY: IntGauge = gauge(),
         "oxetcd_index_memory_bytes",
         "The estimated memory of the key index, the leases and the checksums.";

@@ -150,7 +150,8 @@ pub struct ActivityResponse {
     /// The time span that clients and prefixes cover.
     #[prost(uint64, tag = "3")]
     pub window_ms: u64,
-    /// The 50 busiest clients, named "ADDRESS" or "USER@ADDRESS", busiest first.
+    /// The 50 busiest clients, named "ADDRESS" or "USER@ADDRESS", busiest first. Status, MemberList
+    /// and the calls of this service do not count, because monitoring polls them.
     #[prost(message, repeated, tag = "4")]
     pub clients: ::prost::alloc::vec::Vec<Traffic>,
     /// The 50 busiest key prefixes of up to two levels, such as "/registry/pods/", busiest first.
@@ -444,6 +445,9 @@ pub struct Inspection {
     /// Set if the member advertises other peer URLs than the member list has for it.
     #[prost(message, optional, tag = "7")]
     pub relocation: ::core::option::Option<Relocation>,
+    /// Not set by oxetcd 0.1.0, also if that only relays the inspection.
+    #[prost(message, optional, tag = "8")]
+    pub clients: ::core::option::Option<ClientReport>,
 }
 impl ::prost::Name for Inspection {
     const NAME: &'static str = "Inspection";
@@ -453,6 +457,150 @@ impl ::prost::Name for Inspection {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/oxetcdpb.Inspection".into()
+    }
+}
+/// The clients that are connected to a member, and those that it has rejected. All text is cut to
+/// 256 bytes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClientReport {
+    /// Up to 1,000 groups: first those that would be refused, then by the expiry of their certificate.
+    #[prost(message, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<ConnectionGroup>,
+    /// The number of connections in further groups.
+    #[prost(uint64, tag = "2")]
+    pub omitted_connections: u64,
+    /// Newest first.
+    #[prost(message, repeated, tag = "3")]
+    pub rejections: ::prost::alloc::vec::Vec<ClientRejection>,
+    /// The time span that rejections covers: an hour, or less after a start.
+    #[prost(uint64, tag = "4")]
+    pub rejections_window_ms: u64,
+    /// Whether rejections of that time span were dropped to make room for others.
+    #[prost(bool, tag = "5")]
+    pub has_dropped_rejections: bool,
+    /// The member's clock, which decides whether a certificate has expired, in Unix seconds.
+    #[prost(int64, tag = "6")]
+    pub now: i64,
+}
+impl ::prost::Name for ClientReport {
+    const NAME: &'static str = "ClientReport";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.ClientReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.ClientReport".into()
+    }
+}
+/// The open connections that have the same host, user and certificate.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConnectionGroup {
+    /// An IP address, or empty for a Unix socket.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// The ports of the 8 oldest connections.
+    #[prost(uint32, repeated, tag = "2")]
+    pub ports: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint64, tag = "3")]
+    pub connections: u64,
+    /// The user of the latest valid token, or else the name that --client-cert-auth has accepted.
+    #[prost(string, tag = "4")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "5")]
+    pub certificate: ::core::option::Option<ClientCertificate>,
+    #[prost(uint64, tag = "6")]
+    pub watchers: u64,
+    /// Set if the TLS files that are now in use would refuse the certificate.
+    #[prost(message, optional, tag = "7")]
+    pub refusal: ::core::option::Option<RejectionCause>,
+    /// Whether the member has had no time to verify the certificate again.
+    #[prost(bool, tag = "8")]
+    pub is_unchecked: bool,
+}
+impl ::prost::Name for ConnectionGroup {
+    const NAME: &'static str = "ConnectionGroup";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.ConnectionGroup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.ConnectionGroup".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientCertificate {
+    /// The common name, or else the first URI or DNS name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The issuer's common name.
+    #[prost(string, tag = "2")]
+    pub issuer: ::prost::alloc::string::String,
+    /// The authority key identifier in hexadecimal, which tells CAs of the same name apart.
+    #[prost(string, tag = "3")]
+    pub issuer_key_id: ::prost::alloc::string::String,
+    /// The validity period, in Unix seconds.
+    #[prost(int64, tag = "4")]
+    pub not_before: i64,
+    #[prost(int64, tag = "5")]
+    pub not_after: i64,
+}
+impl ::prost::Name for ClientCertificate {
+    const NAME: &'static str = "ClientCertificate";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.ClientCertificate".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.ClientCertificate".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RejectionCause {
+    /// The reason label of oxetcd_client_rejections_total.
+    #[prost(string, tag = "1")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RejectionCause {
+    const NAME: &'static str = "RejectionCause";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.RejectionCause".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.RejectionCause".into()
+    }
+}
+/// The failed attempts of one client. Its user and its certificate are unverified claims.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientRejection {
+    /// An IP address, or empty for a Unix socket.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// The user of a failed login.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub certificate: ::core::option::Option<ClientCertificate>,
+    /// The cause of the latest attempt.
+    #[prost(message, optional, tag = "4")]
+    pub cause: ::core::option::Option<RejectionCause>,
+    /// The number of attempts since the last hour without one.
+    #[prost(uint64, tag = "5")]
+    pub attempts: u64,
+    /// The time since the latest attempt.
+    #[prost(uint64, tag = "6")]
+    pub age_ms: u64,
+}
+impl ::prost::Name for ClientRejection {
+    const NAME: &'static str = "ClientRejection";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.ClientRejection".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.ClientRejection".into()
     }
 }
 /// The new address of a member.

@@ -2,6 +2,8 @@
 
 pub mod actions;
 pub mod activity;
+pub mod connections;
 pub mod event_log;
 pub mod events;
+pub mod rejections;
 pub mod stats;

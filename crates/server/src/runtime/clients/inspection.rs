@@ -1,4 +1,5 @@
-//! Serves `oxetcdpb.Usage/Inspect`: the event log, the links to the peers, and the same of a peer.
+//! Serves `oxetcdpb.Usage/Inspect`: the event log, the links to the peers, the clients, and the
+//! same of a peer.
 //!
 //! Peers are probed only on request, so an unobserved cluster makes no additional connections.
 
@@ -8,7 +9,9 @@ use crate::runtime::clients::shared::Shared;
 use crate::runtime::peers::forward;
 use crate::runtime::state::responder::Responder;
 use api::pb::etcdserverpb as pb;
-use api::pb::oxetcdpb::{Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation};
+use api::pb::oxetcdpb::{
+    ClientReport, Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation,
+};
 use api::{Error, MemberId};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -65,6 +68,7 @@ pub struct Inspector {
     /// Whether the peer port admits others than members.
     is_peer_port_open: bool,
     probes: Cached<Vec<PeerLink>>,
+    clients: Cached<Option<ClientReport>>,
     /// The encoded response to peers.
     for_peers: Cached<Bytes>,
     /// Serves the requests of peers. The reference is weak because the handler owns this struct.
@@ -77,6 +81,7 @@ impl Inspector {
             addresses,
             is_peer_port_open,
             probes: Cached::default(),
+            clients: Cached::default(),
             for_peers: Cached::default(),
             handler: OnceLock::new(),
         }
@@ -93,10 +98,17 @@ pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
     let probes = handler.inspector.probes.get(probe_peers(handler));
     let details = async { if with_details { Some(details(handler).await) } else { None } };
     let relocation = timeout(PART_TIMEOUT, relocation(handler));
-    let (peers, details, relocation) = tokio::join!(probes, details, relocation);
+    let clients = handler.inspector.clients.get(clients(handler));
+    let (peers, details, relocation, clients) = tokio::join!(probes, details, relocation, clients);
 
     let relocation = relocation.ok().flatten();
-    Inspection { details, relocation, ..handler.shared.journal.report(peers) }
+    Inspection { details, relocation, clients, ..handler.shared.journal.report(peers) }
+}
+
+/// Lists the clients on another thread. Returns `None` if the member stops first.
+async fn clients(handler: &Handler) -> Option<ClientReport> {
+    let registry = handler.shared.clients.clone();
+    tokio::task::spawn_blocking(move || registry.report()).await.ok()
 }
 
 async fn relocation(handler: &Handler) -> Option<Relocation> {

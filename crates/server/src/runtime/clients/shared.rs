@@ -45,6 +45,7 @@ pub struct Shared {
     pub backup: Arc<Mutex<Option<metrics::BackupStats>>>,
     pub journal: Arc<Journal>,
     pub usage: Arc<grpc::UsageRecorder>,
+    pub clients: Arc<grpc::ClientRegistry>,
     /// Feature gates: name, stage, and whether it is on.
     pub features: Vec<(String, &'static str, bool)>,
 }

@@ -388,6 +388,7 @@ fn shared_state(
         backup: Arc::default(),
         journal: Arc::new(Journal::new(clock, config.backup_url.clone())),
         usage: Arc::default(),
+        clients: Arc::default(),
         features: config.feature_gates.all().collect(),
         limits: Limits {
             timeout,

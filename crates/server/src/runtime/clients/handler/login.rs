@@ -14,7 +14,10 @@ use store::Applied;
 
 /// Verifies a name and password and returns a token. Starts over if the auth revision changed
 /// meanwhile, because the password may have changed.
-pub async fn login(handler: &Handler, request: pb::AuthenticateRequest) -> Result<Response, Error> {
+pub async fn login(
+    handler: &Handler,
+    request: &pb::AuthenticateRequest,
+) -> Result<Response, Error> {
     if handler.shared.status.is_fenced() {
         return Err(Error::NoLeader);
     }

@@ -39,7 +39,13 @@ impl Handler {
         let Some(login) = login else { return Ok(self.authenticate(caller.clone()).await) };
 
         let tracker = self.track_login(caller, &login.name);
-        tracker.run(login::verify_locally(self, login)).await
+        let name = login.name.clone();
+
+        let verified = tracker.run(login::verify_locally(self, login)).await;
+        if matches!(verified, Err(Error::AuthFailed)) {
+            self.shared.clients.record_login(caller.origin.as_deref(), name);
+        }
+        verified
     }
 
     async fn recover_as(

@@ -8,7 +8,7 @@ use api::pb::oxetcdpb::{
 };
 use api::{Error, MemberId};
 use futures_util::future::BoxFuture;
-use grpc::{Caller, MemberApi as _, UsageRecorder};
+use grpc::{Caller, ClientRegistry, MemberApi as _, UsageRecorder};
 use member::Principal;
 use member::audit::Category;
 use std::sync::Arc;
@@ -34,6 +34,10 @@ impl Handler {
 impl grpc::UsageApi for Handler {
     fn recorder(&self) -> &Arc<UsageRecorder> {
         &self.shared.usage
+    }
+
+    fn clients(&self) -> &Arc<ClientRegistry> {
+        &self.shared.clients
     }
 
     fn user(&self, token: &str) -> Option<String> {
