@@ -115,7 +115,7 @@ export function Usage({ cluster: { usage }, parameters: { prefix = "" } }) {
       <${Limits} rows=${usage.limits} />
       <${Storage} prefix=${prefix} />
       <div class="columns">
-        <${Card} title="Busiest clients" note="including this console's polls"
+        <${Card} title="Busiest clients" note="without status polls"
           ><${Table} rows=${usage.clients} columns=${CLIENTS} empty=${idle}
         /><//>
         <${Card} title="Busiest prefixes"

@@ -267,6 +267,7 @@ fn admit<M: MemberApi, B>(
     // A stream always gets a meter, because counting may start while it is open.
     if let (Some(usage), Some(call_metrics)) = (server.services.member.usage(), &mut call_metrics)
         && (method.kind.is_stream() || usage.recorder().is_counting())
+        && !member::activity::is_monitoring(path)
     {
         let mut meter = UsageMeter::new(usage, &caller, conn);
         if let Kind::BidiStreaming(_) = method.kind {

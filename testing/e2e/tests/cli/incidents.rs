@@ -352,6 +352,23 @@ fn go_member_behind_a_firewall_is_running_unless_it_is_frozen() {
     }
 }
 
+#[test]
+fn polls_of_the_console_are_not_client_load() {
+    let dir = TempDir::new("console-polls");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let clients = || console_overview(&server.client_url(), "")["usage"]["clients"].clone();
+
+    // The first sample makes the member count.
+    for _ in 0..2 {
+        assert_eq!(clients(), serde_json::json!([]));
+    }
+
+    wait_until("a client's load", || {
+        Etcdctl::new(&server.client_url()).ok("put k v");
+        clients().get(0).cloned()
+    });
+}
+
 /// A client that disconnects causes a SIGPIPE, and a recovery executes the program again.
 #[test]
 fn member_survives_sigpipe_while_it_restarts_itself() {

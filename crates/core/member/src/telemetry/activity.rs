@@ -133,6 +133,13 @@ impl Activity {
     }
 }
 
+/// Returns whether the gRPC method at `path` is one that the console and `top` poll. Such calls do
+/// not count as traffic, because the observer would be the busiest client of a quiet cluster.
+pub fn is_monitoring(path: &str) -> bool {
+    matches!(path, "/etcdserverpb.Maintenance/Status" | "/etcdserverpb.Cluster/MemberList")
+        || path.starts_with("/oxetcdpb.Usage/")
+}
+
 /// Returns the prefix under which a request is counted: up to two directories of its first key, or
 /// the key itself if it is in none. It is empty for a request without keys.
 pub fn prefix_of(request: &Request) -> &[u8] {
