@@ -204,6 +204,21 @@ const COMMANDS: &[Command] = &[
     Command { group: CLUSTER, ..crate::backup::COMMAND },
     Command { group: CLUSTER, ..crate::du::COMMAND },
     Command {
+        usage: "clients",
+        short: "Lists the connected and the recently rejected clients of all members",
+        long: "Lists the open connections of all members, with their users, certificates and \
+               watchers, and the clients that were rejected in the last hour. It needs the root \
+               role.\n\nRECONNECT says whether the member's current CAs and revocation list would \
+               accept the certificate again. Open connections survive a change of those files, so \
+               check this column before you restart a member.\n\nThe exit code is 1 if the list is \
+               incomplete, for example because a member is unreachable or runs Go etcd. The \
+               supported output formats are simple, table and json.",
+        group: CLUSTER,
+        is_extension: true,
+        run: Some(crate::clients::run),
+        ..Command::EMPTY
+    },
+    Command {
         usage: "limits [NAME]",
         short: "Shows how much of each limit is used",
         long: "Shows how much of each limit in the members' --limits-file is used, or only of the \
@@ -329,9 +344,9 @@ const CHECK: Command = Command {
                    fixes.\n\nQueries the listed members and the given endpoints. Compares their \
                    versions, clocks (from HTTP Date headers, to the second), data (HashKV at one \
                    revision), revisions, raft indexes, database sizes and quotas. Also checks \
-                   alarms, certificates, trust between peers, the backup, limits, learners, the \
-                   number of voters, uncompacted history, and \
-                   the disk and network latencies in /metrics.\n\nUnless --command-timeout is \
+                   alarms, certificates, trust between peers, clients that are or would be \
+                   rejected, the backup, limits, learners, the number of voters, uncompacted \
+                   history, and the disk and network latencies in /metrics.\n\nUnless --command-timeout is \
                    set, the timeout for hashing grows with the database size.\n\nEach finding is \
                    critical, a warning or a note. The exit code is 1 if any finding is critical. \
                    The supported output formats are simple and json.",

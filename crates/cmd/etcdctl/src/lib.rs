@@ -4,6 +4,7 @@
 //! * `doctor` queries all members and diagnoses problems, and `top` shows their live status. Both
 //!   use `web` and `metrics` to read HTTP endpoints.
 //! * `ui` serves the web console. It shares `usage`, the merged traffic reports, with `top`.
+//! * `clients` merges the members' lists of connections, for its command, the doctor and `ui`.
 //! * `backup` has the commands for continuous backups.
 //! * `du` shows what fills the database. `history` lists the changes of keys, also for `ui`.
 //! * `hints` explains a failure per endpoint and suggests a fix.
@@ -21,6 +22,7 @@
 mod auth;
 mod backup;
 mod check;
+mod clients;
 mod cluster;
 mod commands;
 mod concurrency;

@@ -1,5 +1,6 @@
 //! End-to-end tests of the command-line tools: etcdctl, etcdutl and etcd-dump-logs.
 
+mod clients;
 mod command_lines;
 mod doctor;
 mod du;

@@ -4,7 +4,7 @@
 
 use super::Severity::{self, Critical, Warning};
 use super::diagnose::{is_leaderless_by_metrics, names};
-use super::{Diagnostics, Finding, Member};
+use super::{Diagnostics, Finding, Member, clients};
 
 /// Returns the sentence, and its severity unless all members serve their clients.
 pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String, Option<Severity>) {
@@ -34,7 +34,7 @@ pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String,
     } else if writers().all(|member| member.scrape.is_err()) {
         ("Clients can read; without /metrics, writes were not checked.".into(), Some(Warning))
     } else if failing.is_empty() {
-        ("Clients can read and write.".into(), None)
+        with_working_members(findings)
     } else if diagnostics.current().all(Member::has_served_read) {
         // A member with a hung disk serves until it is too far ahead of that disk.
         (
@@ -43,6 +43,21 @@ pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String,
         )
     } else {
         (format!("Clients can read and write, but not through {failing}."), Some(Warning))
+    }
+}
+
+/// Returns the sentence for a cluster whose members all serve the clients that they admit.
+fn with_working_members(findings: &[Finding]) -> (String, Option<Severity>) {
+    let has_problem = |check| findings.iter().any(|f| f.check == check && f.severity <= Warning);
+
+    if has_problem(clients::TRUST) {
+        let text = "Connected clients can read and write, but some could not connect again.";
+        (text.into(), Some(Warning))
+    } else if has_problem(clients::REJECTED) {
+        let text = "Accepted clients can read and write, but others have failed to connect.";
+        (text.into(), Some(Warning))
+    } else {
+        ("Clients can read and write.".into(), None)
     }
 }
 

@@ -83,6 +83,7 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     check_compaction(diagnostics, &mut findings);
     super::backup::check(diagnostics, &mut findings);
     super::placement::check(diagnostics, &mut findings);
+    super::clients::check(diagnostics, &mut findings);
     super::tenancy::check(diagnostics, &mut findings);
 
     for finding in &mut findings {

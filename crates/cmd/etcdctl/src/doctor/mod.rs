@@ -15,6 +15,7 @@
 mod addresses;
 mod availability;
 mod backup;
+mod clients;
 mod diagnose;
 pub mod event_log;
 mod gather;
