@@ -1,6 +1,7 @@
 // The page frame: navigation, theme, keyboard shortcuts, and the periodic cluster sample.
 import { Access, Leases } from "./access.js";
 import { call, takeToken, useAge } from "./api.js";
+import { Clients } from "./clients.js";
 import { EventLog } from "./events.js";
 import { ago, plural, timeAt } from "./format.js";
 import { Keys } from "./keys.js";
@@ -29,6 +30,7 @@ const PAGES = {
   leases: ["Leases", Leases],
   access: ["Users and roles", Access],
   events: ["Events", EventLog],
+  clients: ["Clients", Clients],
 };
 
 /** Adds `ms` to the ages in a sample, so that its events keep their times while it gets old. */

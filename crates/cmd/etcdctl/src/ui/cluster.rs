@@ -2,6 +2,7 @@
 
 use super::action::base64;
 use super::{Console, Failure};
+use crate::clients::Clients;
 use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Sampler, State, event_log};
 use crate::metrics::Interval;
 use crate::usage::{self, Rates};
@@ -148,6 +149,7 @@ fn summarize(
         "findings": describe_findings(&findings),
         "events": Vec::from_iter(event_log::merge(members).iter().map(event_log::Entry::to_json)),
         "usage": usage_report(members),
+        "clients": Clients::of(members).to_json(),
     })
 }
 

@@ -54,9 +54,9 @@ static ASSETS: &[(&str, &str, &[u8])] = assets! {
     "text/css": "style.css", "vendor/libraries.css";
     "image/svg+xml": "icon.svg";
     "application/json": "vendor/kubernetes.json";
-    "text/javascript": "access.js", "api.js", "app.js", "dialogs.js", "events.js", "format.js",
-        "keys.js", "kubernetes.js", "overview.js", "usage.js", "value.js", "widgets.js",
-        "vendor/libraries.js";
+    "text/javascript": "access.js", "api.js", "app.js", "clients.js", "dialogs.js", "events.js",
+        "format.js", "keys.js", "kubernetes.js", "overview.js", "usage.js", "value.js",
+        "widgets.js", "vendor/libraries.js";
 };
 
 /// Serves connections until the process exits.
