@@ -11,6 +11,14 @@ pub fn printable(name: &[u8]) -> String {
     masked(&String::from_utf8_lossy(name)).chars().take(NAME_CHARS_MAX).collect()
 }
 
+/// Returns `bytes` with escapes for all but printable ASCII, or for all bytes if `is_hex` is set.
+pub fn escaped(bytes: &[u8], is_hex: bool) -> String {
+    if is_hex {
+        return bytes.iter().flat_map(|byte| gocompat::hex_escape(*byte)).map(char::from).collect();
+    }
+    bytes.escape_ascii().to_string()
+}
+
 /// Formats a number of bytes, such as `2.1 GB`.
 pub fn size(bytes: i64) -> String {
     gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))

@@ -1,6 +1,7 @@
 //! Tests `etcdctl history --backup-url`.
 
 use super::{Fixture, now};
+use crate::tools::{our_etcdctl, run_tool, split_args};
 use oxetcd_e2e::process::Server;
 use serde_json::{Value, json};
 
@@ -73,6 +74,9 @@ fn history_says_what_the_backup_lacks() {
     for line in ["put k 5", "put k 6"] {
         fixture.on(&server, line);
     }
+    let text = fixture.on(&server, "history k --prefix --max-revisions 1 --backup-url $URL");
+    assert!(text.contains("5 are unknown. To search them, raise --max-revisions"), "{text}");
+
     let report = history(&fixture, &server, "k");
     assert_eq!(column(&report, "restore_to"), json!([null, 4, 3, 2, 1]));
     assert!(report["changes"][1]["time"].is_null() && report["changes"][2]["time"].is_object());
@@ -111,7 +115,11 @@ fn history_reports_a_damaged_change_file_as_a_gap() {
     let report = fixture.json("history k --backup-url $URL --backup-only");
     assert_eq!(column(&report, "revision"), json!([4, 2]));
     assert_eq!(report["gaps"], json!([{"from": 3, "to": 3}]));
+    assert_eq!(column(&report, "restore_to"), json!([null, 1]));
     assert!(report["backup"]["warnings"][0].as_str().unwrap().contains("cannot use"), "{report}");
+
+    let text = fixture.etcdctl("history k --backup-url $URL --backup-only");
+    assert!(text.contains("No command to undo revision 4") && !text.contains("run:"), "{text}");
 }
 
 #[test]
@@ -132,8 +140,48 @@ fn history_refuses_the_backup_of_another_cluster() {
     launch.peer_port = peer_port;
     let twin = launch.start();
     assert_refused(&twin, "has not reached revision 2");
-    fixture.on(&twin, "put k theirs");
+    fixture.on(&twin, "put k mine");
     assert_refused(&twin, "differ at revision 2");
+
+    // A compaction leaves nothing to compare.
+    for line in ["del k", "put other x", "compaction 4"] {
+        fixture.on(&twin, line);
+    }
+    let report = history(&fixture, &twin, "k");
+    assert_eq!((&report["backup"]["verified"], &report["end"]), (&json!(false), &json!("backup")));
+    let text = fixture.on(&twin, "history k --backup-url $URL");
+    assert!(text.contains("could not be verified") && !text.contains("run:"), "{text}");
+}
+
+#[test]
+fn undo_command_has_the_flags_that_the_whole_revision_needs() {
+    let fixture = Fixture::local();
+    let server = fixture.member("data").start();
+    let undo = |args: &str| {
+        let text = fixture.on(&server, &format!("history {args} --backup-url $URL"));
+        assert!(text.contains("every key that starts with"), "{text}");
+        text.split_once("run: etcdctl ").expect(&text).1.to_owned()
+    };
+
+    let granted = fixture.on(&server, "lease grant 600");
+    let lease = granted.split(' ').nth(1).unwrap();
+    write_each(
+        &fixture,
+        &server,
+        &[&format!("put held v --lease {lease}"), "del held", "put y/b 1"],
+    );
+    let command = undo("held --limit 1");
+    fixture.etcdctl(command.strip_suffix(" --dry-run\n").unwrap());
+    assert_eq!(fixture.on(&server, "get held"), "held\nv\n");
+
+    // `--limit` hides the creation. The second key is also written twice.
+    let txn = split_args(&format!("--endpoints={} txn", server.client_url()));
+    let writes = b"\nput y/a 1\nput y/b 2\ndel y/b --from-key\n\n\n";
+    assert_eq!(run_tool(&our_etcdctl(), fixture.dir.path(), &[], &txn, writes).code, Some(0));
+    fixture.sync(&server);
+    assert!(undo("y/ --prefix --limit 1").contains(" --delete"));
+    let actions = column(&history(&fixture, &server, "y/b"), "action");
+    assert_eq!(actions, json!(["delete", "update", "create"]));
 }
 
 #[test]
@@ -158,4 +206,8 @@ fn history_of_a_restored_cluster_names_the_timeline_before_it() {
     let undone =
         fixture.json(&format!("history k --backup-url $URL --backup-only --timeline {earlier}"));
     assert_eq!(column(&undone, "revision"), json!([3, 2]));
+
+    let text =
+        fixture.etcdctl(&format!("history k --backup-url $URL --backup-only --timeline {earlier}"));
+    assert!(text.contains("does not check the cluster") && !text.contains("run:"), "{text}");
 }

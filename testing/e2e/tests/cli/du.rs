@@ -2,6 +2,7 @@
 
 use crate::tools::Etcdctl;
 use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::request::{self, Op as _};
@@ -79,8 +80,22 @@ async fn du_rows_add_up_to_the_total_at_any_depth() {
     assert_eq!(du(&etcdctl, "/app/")["others"]["rows"], 10);
     assert_eq!(du(&etcdctl, "/none")["total"], json!({"keys": 0, "bytes": 0, "history_bytes": 0}));
 
+    assert!(etcdctl.ok("du gone --hex").contains(r"\x67\x6f\x6e\x65 (deleted)"));
+
     etcdctl.fails("du --depth 0", "--depth must be");
     etcdctl.fails("du -w fields", "supports only");
+}
+
+#[test]
+fn du_fails_on_a_member_without_quorum() {
+    let dir = TempDir::for_cluster("du-quorum");
+    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+    let etcdctl = Etcdctl::new(&cluster.url(0));
+    etcdctl.ok("du");
+
+    cluster.kill(1);
+    let output = etcdctl.run("du --command-timeout=1s");
+    assert_eq!((output.code, output.out.as_str()), (Some(1), ""), "{output:?}");
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Tests `etcdctl history` without a backup. `backup/history.rs` tests it with one.
 
-use crate::tools::Etcdctl;
+use crate::tools::{Etcdctl, our_etcdctl, run_tool, split_args};
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary, read_source};
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::request;
@@ -68,7 +68,9 @@ fn check_history_of(binary: &Path) {
 
     etcdctl.ok("compaction 4");
     assert_eq!(outline(&etcdctl, "config/color"), format!("{of_key} compacted 4"));
-    assert_eq!(outline(&etcdctl, "config/ --prefix"), format!("{of_prefix} compacted 4"));
+    assert_eq!(outline(&etcdctl, "config/ --prefix"), format!("{of_prefix} compacted 5"));
+    let text = etcdctl.ok("history config/ --prefix");
+    assert!(text.contains("Revision 4 may have had more changes"), "{text}");
     let text = etcdctl.ok("history config/color --diff");
     assert!(
         text.contains("previous value is unknown; this is the new one)\n    green\n"),
@@ -86,6 +88,73 @@ fn history_follows_a_key_through_deletions_and_says_where_it_ends() {
 fn history_works_with_go_etcd() {
     let Some(go) = go_etcd("3.7") else { return };
     check_history_of(&go);
+}
+
+/// Runs `args` with `input` on standard input.
+fn run_with_input(url: &str, args: &str, input: &[u8]) {
+    let args = split_args(&format!("--endpoints={url} {args}"));
+    let output = run_tool(&our_etcdctl(), Path::new("/"), &[], &args, input);
+    assert_eq!(output.code, Some(0), "{output:?}");
+}
+
+#[test]
+fn history_lists_all_changes_that_one_transaction_makes_to_a_key() {
+    for binary in [oxetcd_binary()].into_iter().chain(go_etcd("3.7")) {
+        let dir = TempDir::new("history-txn");
+        let server = Launch::new(&binary, &dir.join("data")).start();
+        let etcdctl = Etcdctl::new(&server.client_url());
+        etcdctl.ok("put y/a 1");
+        for writes in ["del y/ --from-key\nput y/a 2", "put y/a 3\ndel y/ --from-key"] {
+            run_with_input(&server.client_url(), "txn", format!("\n{writes}\n\n\n").as_bytes());
+        }
+
+        let all = "4:delete 4:update 3:create 3:delete 2:create whole 1";
+        assert_eq!(outline(&etcdctl, "y/a"), all);
+        assert_eq!(outline(&etcdctl, "y/ --prefix"), all);
+        assert!(etcdctl.ok("history y/").contains("add --prefix"));
+
+        // Go etcd 3.7 loses the put in this compaction, and exits on any read of it.
+        if binary == oxetcd_binary() {
+            etcdctl.ok("compaction 3");
+            assert_eq!(outline(&etcdctl, "y/a"), "4:delete 4:update 3:create compacted 4");
+        }
+    }
+}
+
+#[test]
+fn history_counts_its_search_limit_from_the_current_revision() {
+    let dir = TempDir::new("history-floor");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let etcdctl = Etcdctl::new(&server.client_url());
+    for line in ["put k 2", "del k", "put k 4", "put k 5", "put k 6"] {
+        etcdctl.ok(line);
+    }
+
+    let puts = "6:update 5:update 4:create";
+    assert_eq!(outline(&etcdctl, "k --max-revisions 3"), format!("{puts} max-revisions 4"));
+    assert_eq!(
+        outline(&etcdctl, "k --max-revisions 4"),
+        format!("{puts} 3:delete 2:create whole 2")
+    );
+}
+
+#[test]
+fn history_escapes_binary_values_and_honors_hex() {
+    let dir = TempDir::new("history-binary");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let etcdctl = Etcdctl::new(&server.client_url());
+    for value in [b"a\x01", b"a\xff"] {
+        run_with_input(&server.client_url(), "put k", value);
+    }
+
+    for (flags, expected) in [
+        ("--values", "k\n    a\\x01\n"),
+        ("--diff", "    -a\\x01\n    +a\\xff\n"),
+        ("--values --hex", "\\x6b\n    \\x61\\xff\n"),
+    ] {
+        let text = etcdctl.ok(&format!("history k {flags}"));
+        assert!(text.contains(expected), "{text}");
+    }
 }
 
 #[tokio::test]

@@ -34,6 +34,8 @@ fn top_and_ui_print_json() {
     assert_eq!((&top["leader"], &top["alarms"]), (&member["name"], &json!([])));
     assert_eq!(member["putsPerSecond"], 0.0);
     assert_eq!(top["usage"]["largestPrefixes"][0]["name"], "/app/");
+    assert_eq!(top["usage"]["largestPrefixes"][0]["isCut"], false);
+    assert_eq!(top["limits"], json!([]));
 
     let link = RunningTool::start(&our_etcdctl(), &server.client_url(), "ui -w json").next();
     assert!(parse(&link)["url"].as_str().unwrap().starts_with("http://127.0.0.1:"));
@@ -44,6 +46,7 @@ fn top_and_ui_print_json() {
     let top = parse(&outage.out);
     assert_eq!(outage.code, Some(1));
     assert!(top["alarms"].is_null() && top["members"][0]["revision"].is_null(), "{top}");
+    assert!(top["limits"].is_null(), "{top}");
     assert_eq!(top["findings"][0]["severity"], "critical");
 }
 

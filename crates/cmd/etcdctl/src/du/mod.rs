@@ -28,8 +28,9 @@ pub const COMMAND: Command = Command {
     short: "Shows which prefixes and keys fill the database",
     long: "Shows which prefixes and keys fill the database.\n\nLists the 50 largest prefixes that \
            are --depth levels below the given one, and the 10 largest keys. A level ends with a \
-           slash. CURRENT is the size of the keys and their values, and HISTORY is that of the \
-           older revisions, which a compaction frees.\n\nAn oxetcd member sums its index for a user \
+           slash. CURRENT is the size of the stored records, each a key, its value and about 10 \
+           bytes more. HISTORY is that of the older revisions, which a compaction frees.\n\nAn \
+           oxetcd member sums its index for a user \
            with the root role. Otherwise, as with Go etcd, the command reads all values under the \
            prefix in pages, and cannot show the history.",
     example: "  etcdctl du /registry/ --depth 2\n  etcdctl du --snapshot backup.db",
@@ -45,6 +46,8 @@ pub const COMMAND: Command = Command {
 
 /// Default timeout for a member's scan, which yields the CPU to requests.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
+/// Number of scans to try, because one may reach a member that is behind the others.
+const SCAN_ATTEMPTS: usize = 3;
 
 fn run(call: &mut Call) -> Result<(), Exit> {
     let Ok(depth @ 1..) = u32::try_from(call.parsed.uint("depth")) else {
@@ -67,21 +70,39 @@ fn run(call: &mut Call) -> Result<(), Exit> {
         ctl.block_on_quietly(measure(&ctl, &request))?
     };
 
-    if is_json { print_line(report.to_json()) } else { print(report.to_text()) }
+    if is_json {
+        print_line(report.to_json())
+    } else {
+        print(report.to_text(call.parsed.is_true("hex")))
+    }
 }
 
 /// Asks a member for the sizes, and reads the keys if it cannot report them.
 async fn measure(ctl: &Ctl, request: &SizeRequest) -> Result<Report, Exit> {
     // A wrong endpoint must fail after the usual timeout, and not after that of the scan.
+    // The read is linearizable, because a member without quorum still scans its stale index.
     let first_key = crate::backup::range(&request.prefix).key;
-    ctl.timed().get(first_key).serializable().count_only().await.map_err(rpc_error)?;
+    let current = ctl.timed().get(first_key).count_only().await.map_err(rpc_error)?.revision();
+    let is_stale = |sizes: &SizeResponse| sizes.header.unwrap_or_default().revision < current;
 
     let timeout = if ctl.is_timeout_given() { ctl.timeout() } else { SCAN_TIMEOUT };
+    let client = ctl.client.with_timeout(timeout);
     let spinner = Progress::spinner("summing the index");
-    let scanned = ctl.client.with_timeout(timeout).send(request.clone()).await;
+    let mut scanned = client.send(request.clone()).await;
+    for _ in 1..SCAN_ATTEMPTS {
+        if scanned.as_ref().is_ok_and(is_stale) {
+            scanned = client.send(request.clone()).await;
+        }
+    }
     drop(spinner);
 
     let reason = match scanned {
+        Ok(sizes) if sizes.depth > 0 && is_stale(&sizes) => {
+            return Err(Exit::error(format!(
+                "the member that summed its index has not reached revision {current}; pass one \
+                 healthy member to --endpoints"
+            )));
+        }
         Ok(sizes) if sizes.depth > 0 => return Ok(Report { sizes, source: Source::Index }),
         Ok(_) => "the member runs oxetcd 0.1.0",
         Err(e) if e.code() == Some(Code::Unimplemented) => "the endpoint is not an oxetcd member",

@@ -1,6 +1,6 @@
 //! The output of `du`.
 
-use crate::text::aligned;
+use crate::text::{aligned, escaped};
 use api::pb::oxetcdpb::{PrefixSize, SizeResponse};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -50,9 +50,9 @@ impl Report {
         (count > 0).then_some((count, rest))
     }
 
-    pub fn to_text(&self) -> String {
+    pub fn to_text(&self, is_hex: bool) -> String {
         let mut rows = vec![self.titles("NAME")];
-        rows.extend(self.sizes.children.iter().map(|child| self.cells(child, name(child))));
+        rows.extend(self.sizes.children.iter().map(|child| self.cells(child, name(child, is_hex))));
         if let Some((count, rest)) = self.others() {
             rows.push(self.cells(&rest, format!("({count} more)")));
         }
@@ -61,7 +61,9 @@ impl Report {
 
         if !self.sizes.largest_keys.is_empty() {
             let mut rows = vec![self.titles("LARGEST KEYS")];
-            rows.extend(self.sizes.largest_keys.iter().map(|key| self.cells(key, name(key))));
+            rows.extend(
+                self.sizes.largest_keys.iter().map(|key| self.cells(key, name(key, is_hex))),
+            );
 
             // The number of keys is 1 in each row, or 0 for a key that is marked as deleted.
             for row in &mut rows {
@@ -128,12 +130,12 @@ impl Report {
 }
 
 /// Returns the name of a row, with what the name alone would leave unclear.
-fn name(row: &PrefixSize) -> String {
+fn name(row: &PrefixSize, is_hex: bool) -> String {
     let cut = if row.is_cut { "…" } else { "" };
     let remark = match row {
         PrefixSize { is_key: true, keys: 0, .. } => " (deleted)",
         PrefixSize { is_key: true, name, .. } if name.ends_with(b"/") => " (key)",
         _ => "",
     };
-    format!("{}{cut}{remark}", row.name.escape_ascii())
+    format!("{}{cut}{remark}", escaped(&row.name, is_hex))
 }

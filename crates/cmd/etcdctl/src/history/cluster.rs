@@ -2,20 +2,24 @@
 //! API.
 //!
 //! A key's puts are found by reading it at the revision before each one. Only a watch reports
-//! deletions, and the changes of a prefix. Go etcd loads the values of all keys for the revisions
-//! that a watch is behind, so those searches go back in growing steps, and have a limit.
+//! deletions, and the changes of a prefix. Go etcd loads the values of all keys from a watch's
+//! start to its current revision, so those searches go back in growing steps, and have a limit.
 
 use api::Revision;
 use api::pb::etcdserverpb::watch_create_request::FilterType;
-use api::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use api::pb::etcdserverpb::{RangeResponse, WatchCreateRequest, WatchResponse};
 use archive::restore::{KeyChange, KeyQuery};
-use client::{Client, Error, Watch};
+use client::{Client, Error, KeyValue, Watch};
 use std::time::Duration;
 
 /// Default for [`Reader::max_revisions`].
 pub const MAX_REVISIONS: i64 = 100_000;
 /// Number of revisions in the first step of a search. Each later one goes ten times as far back.
 const FIRST_STEP: i64 = 1_000;
+/// Time that a whole search may take, as a multiple of [`Reader::timeout`].
+const SEARCH_TIMEOUTS: u32 = 12;
+/// The first revision that a change can have, because an empty store is at revision 1.
+pub const FIRST_CHANGE: Revision = Revision(2);
 
 /// Why a history goes no further back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +40,8 @@ pub enum End {
 /// All changes in a range of revisions.
 #[derive(Debug)]
 pub struct Found {
-    /// The changes, newest first.
+    /// The changes, newest first. After a compaction, some of the revision before `first` may
+    /// follow.
     pub changes: Vec<KeyChange>,
     /// The first revision of the range.
     pub first: Revision,
@@ -50,7 +55,7 @@ pub enum Step {
     /// That revision has been compacted.
     Compacted,
     /// The key has not existed since this revision, and the search has ended there.
-    AbsentSince(Revision, End),
+    AbsentSince(Revision),
 }
 
 pub struct Reader<'a> {
@@ -60,7 +65,7 @@ pub struct Reader<'a> {
     /// How long a watch may be silent before it asks whether it has received everything.
     pub progress_interval: Duration,
     pub is_serializable: bool,
-    /// Number of revisions that one watch may go back.
+    /// Number of revisions that a watch may go back from the cluster's current one.
     pub max_revisions: i64,
     /// The oldest revision of interest, at least 1.
     pub oldest: Revision,
@@ -76,7 +81,7 @@ impl Reader<'_> {
                 range_end: range.range_end,
                 ..Default::default()
             };
-            return self.search(request, query, last).await;
+            return self.search(request, query, last, last).await;
         }
 
         let mut changes = Vec::new();
@@ -89,57 +94,120 @@ impl Reader<'_> {
                 break End::Limit;
             }
 
-            match self.step(&query.key, first - 1).await? {
-                Step::Change(change) if change.revision() < self.oldest => first = self.oldest,
-                Step::Change(change) => {
-                    first = change.revision();
-                    changes.push(if query.keeps_values {
-                        change
-                    } else {
-                        KeyChange::new(change.kv, false)
-                    });
-                }
-                Step::Compacted => break End::Compacted,
-                Step::AbsentSince(revision, end) => {
-                    first = revision;
-                    break end;
-                }
+            let found = self.last_revision(query, first - 1, last).await?;
+            changes.extend(found.changes);
+            first = found.first;
+            if found.end != End::Limit {
+                break found.end;
             }
         };
         Ok(Found { changes, first, end })
     }
 
+    /// Returns the changes of a key in the last revision up to `last` that has any. There can be
+    /// several, because a transaction can put a key and delete a range that contains it. The result
+    /// ends with [`End::Limit`] if the caller can go further back.
+    async fn last_revision(
+        &self,
+        query: &KeyQuery,
+        last: Revision,
+        current: Revision,
+    ) -> Result<Found, Error> {
+        let Some(mut response) = self.read(&query.key, last).await? else {
+            return Ok(Found { changes: Vec::new(), first: last + 1, end: End::Compacted });
+        };
+
+        let Some(kv) = response.kvs.pop() else {
+            let request = WatchCreateRequest { key: query.key.clone(), ..Default::default() };
+            let one = KeyQuery { wanted: 1, ..query.clone() };
+            let mut found = self.search(request, &one, last, current).await?;
+
+            if let Some(newest) = found.changes.first().map(KeyChange::revision)
+                && newest >= found.first
+            {
+                found.changes.retain(|change| change.revision() == newest);
+                (found.first, found.end) = (newest, End::Limit);
+            }
+            return Ok(found);
+        };
+
+        let put = KeyChange::new(kv, query.keeps_values);
+        let revision = put.revision();
+        if revision < self.oldest {
+            return Ok(Found { changes: Vec::new(), first: self.oldest, end: End::Since });
+        }
+
+        // A key that existed just before its creation was deleted in the same revision.
+        let may_follow_deletion = put.kv.version == 1 && revision > FIRST_CHANGE;
+        let mut changes = vec![put];
+        if may_follow_deletion {
+            let Some(before) = self.read(&query.key, revision - 1).await? else {
+                return Ok(Found { changes, first: revision + 1, end: End::Compacted });
+            };
+            if !before.kvs.is_empty() {
+                let key = query.key.clone();
+                let deletion = KeyValue { key, mod_revision: revision.0, ..KeyValue::default() };
+                changes.push(KeyChange::new(deletion, false));
+            }
+        }
+        Ok(Found { changes, first: revision, end: End::Limit })
+    }
+
+    /// Reads `key` at `revision`. Returns `None` if that has been compacted.
+    async fn read(&self, key: &[u8], revision: Revision) -> Result<Option<RangeResponse>, Error> {
+        let read = self.client.get(key).revision(revision.0).timeout(self.timeout);
+        match read.with(|range| range.serializable = self.is_serializable).await {
+            Err(e) if e.is(&api::Error::Compacted) => Ok(None),
+            response => response.map(Some),
+        }
+    }
+
     /// Returns the last change of `key` up to `revision`, or up to now if that is 0.
     pub async fn step(&self, key: &[u8], revision: Revision) -> Result<Step, Error> {
-        let read = self.client.get(key).revision(revision.0).timeout(self.timeout);
-        let mut response = match read.with(|range| range.serializable = self.is_serializable).await
-        {
-            Err(e) if e.is(&api::Error::Compacted) => return Ok(Step::Compacted),
-            response => response?,
+        let Some(mut response) = self.read(key, revision).await? else {
+            return Ok(Step::Compacted);
         };
         if let Some(kv) = response.kvs.pop() {
             return Ok(Step::Change(KeyChange::new(kv, true)));
         }
 
-        let last = if revision.0 > 0 { revision } else { Revision(response.revision()) };
+        let current = Revision(response.revision());
+        let last = if revision.0 > 0 { revision } else { current };
         let deletions = WatchCreateRequest {
             key: key.to_vec().into(),
             filters: vec![FilterType::Noput as i32],
             ..Default::default()
         };
         let query = KeyQuery { wanted: 1, ..KeyQuery::default() };
-        let Found { changes, first, end } = self.search(deletions, &query, last).await?;
+        let Found { changes, first, .. } = self.search(deletions, &query, last, current).await?;
 
-        Ok(changes.into_iter().next().map_or(Step::AbsentSince(first, end), Step::Change))
+        Ok(changes.into_iter().next().map_or(Step::AbsentSince(first), Step::Change))
     }
 
     fn end_at_oldest(&self) -> End {
         if self.oldest > Revision(1) { End::Since } else { End::Whole }
     }
 
-    /// Returns the newest events of `request` up to revision `last`.
+    /// Returns the newest events of `request` up to revision `last`, from a cluster that is at
+    /// revision `current`.
     async fn search(
         &self,
+        request: WatchCreateRequest,
+        query: &KeyQuery,
+        last: Revision,
+        current: Revision,
+    ) -> Result<Found, Error> {
+        // A member that has fallen behind responds to progress requests without ever reaching
+        // `last`.
+        let timeout = self.timeout.saturating_mul(SEARCH_TIMEOUTS);
+        let floor = Revision(current.0.saturating_sub(self.max_revisions - 1));
+        let steps = self.search_down_to(floor, request, query, last);
+        tokio::time::timeout(timeout, steps).await.unwrap_or(Err(Error::TIMED_OUT))
+    }
+
+    async fn search_down_to(
+        &self,
+        floor: Revision,
         request: WatchCreateRequest,
         query: &KeyQuery,
         last: Revision,
@@ -155,11 +223,11 @@ impl Reader<'_> {
             if changes.len() >= query.wanted {
                 break End::Limit;
             }
-            if last + 1 - first >= self.max_revisions {
+            if first <= floor {
                 break End::NotSearched;
             }
 
-            let start = (last - (distance - 1)).max(self.oldest);
+            let start = (last - (distance - 1)).max(self.oldest).max(floor);
             let (reached, events) = self.replay(&request, query, start, first - 1).await?;
             changes.extend(events.into_iter().rev());
             first = first.min(reached);
@@ -173,11 +241,14 @@ impl Reader<'_> {
 
     /// Returns the events from revision `start` to `last`, oldest first, and the revision from
     /// which they are complete. That is later than `start` after a compaction.
+    ///
+    /// The revision of a compaction is never complete. It keeps only the last change of each key,
+    /// and Go etcd before 3.5.16 loses its deletions.
     async fn replay(
         &self,
         request: &WatchCreateRequest,
         query: &KeyQuery,
-        mut start: Revision,
+        start: Revision,
         last: Revision,
     ) -> Result<(Revision, Vec<KeyChange>), Error> {
         let watch_from = |start: Revision| {
@@ -185,9 +256,12 @@ impl Reader<'_> {
                 .watch_with(WatchCreateRequest { start_revision: start.0, ..request.clone() })
         };
 
-        let mut watch = watch_from(start);
+        // A watch from one revision earlier also reports a compaction at exactly `start`.
+        let mut from = (start - 1).max(Revision(1));
+        let mut complete_from = start;
+        let mut watch = watch_from(from);
         let mut events = Vec::new();
-        while start <= last {
+        while from <= last {
             let next = tokio::time::timeout(
                 self.timeout,
                 next_response(&mut watch, self.progress_interval),
@@ -195,9 +269,10 @@ impl Reader<'_> {
             let response = next.await.unwrap_or(Err(Error::TIMED_OUT))?;
 
             if response.compact_revision > 0 {
-                start = Revision(response.compact_revision).max(start + 1);
+                from = Revision(response.compact_revision).max(from + 1);
+                complete_from = from + 1;
                 events.clear();
-                watch = watch_from(start);
+                watch = watch_from(from);
                 continue;
             }
 
@@ -210,13 +285,13 @@ impl Reader<'_> {
             };
 
             let pairs = response.events.into_iter().filter_map(|event| event.kv);
-            let pairs = pairs.filter(|kv| kv.mod_revision <= last.0);
+            let pairs = pairs.filter(|kv| (start.0..=last.0).contains(&kv.mod_revision));
             events.extend(pairs.map(|kv| KeyChange::new(kv, query.keeps_values)));
             if reached >= last.0 {
                 break;
             }
         }
-        Ok((start, events))
+        Ok((complete_from, events))
     }
 }
 

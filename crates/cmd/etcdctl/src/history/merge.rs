@@ -1,13 +1,11 @@
 //! Joins what a cluster and its backup know into one history.
 
-use super::cluster::{End, Found};
+use super::cluster::{End, FIRST_CHANGE, Found};
 use api::Revision;
 use archive::restore::{KeyChange, Trail};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-
-/// The first revision that a change can have, because an empty store is at revision 1.
-const FIRST_CHANGE: Revision = Revision(2);
 
 #[derive(Debug)]
 pub struct History {
@@ -18,6 +16,12 @@ pub struct History {
     /// The revision from which on all changes are listed, except those in `gaps`.
     pub first: Revision,
     pub end: End,
+    /// Whether the search of the cluster has stopped at `--max-revisions`.
+    pub is_search_cut: bool,
+    /// Whether the cluster and the backup have a change in common.
+    pub has_shared_change: bool,
+    /// Whether the backup has added revisions that the cluster lacks.
+    pub is_extended: bool,
 }
 
 impl History {
@@ -31,7 +35,15 @@ impl History {
         let nothing = Found { changes: Vec::new(), first: after_backup, end: End::Backup };
         let Found { changes, first, end } = found.unwrap_or(nothing);
 
-        let mut history = History { changes, gaps: Vec::new(), first, end };
+        let mut history = History {
+            changes,
+            gaps: Vec::new(),
+            first,
+            end,
+            is_search_cut: end == End::NotSearched,
+            has_shared_change: false,
+            is_extended: false,
+        };
         if let Some(trail) = trail {
             history.add_times(trail)?;
             history.add_older(trail);
@@ -46,25 +58,38 @@ impl History {
     }
 
     fn add_times(&mut self, trail: &Trail) -> Result<(), Revision> {
-        let shared = trail.changes.iter().take_while(|change| change.revision() >= self.first);
-        let mut shared = BTreeMap::from_iter(shared.map(|c| ((c.revision(), c.kv.key.clone()), c)));
+        // One revision can change a key more than once.
+        let mut unmatched: BTreeMap<_, Vec<&KeyChange>> = BTreeMap::new();
+        for change in &trail.changes {
+            unmatched.entry((change.revision(), change.kv.key.clone())).or_default().push(change);
+        }
 
         for change in &mut self.changes {
             let revision = change.revision();
-            match shared.remove(&(revision, change.kv.key.clone())) {
-                Some(own) if (&own.kv, own.size) == (&change.kv, change.size) => {
-                    change.time = own.time
-                }
-                None if !trail.covered.iter().any(|range| range.contains(&revision)) => {}
-                _ => return Err(revision),
+            let candidates = unmatched.entry((revision, change.kv.key.clone())).or_default();
+            let is_same = |own: &&KeyChange| (&own.kv, own.size) == (&change.kv, change.size);
+
+            if let Some(index) = candidates.iter().position(is_same) {
+                change.time = candidates.remove(index).time;
+                self.has_shared_change = true;
+            } else if !candidates.is_empty() || covers(trail, revision) {
+                return Err(revision);
             }
         }
-        shared.into_keys().next().map_or(Ok(()), |(revision, _)| Err(revision))
+
+        let mut missing = unmatched.into_values().flatten().map(KeyChange::revision);
+        missing.find(|revision| *revision >= self.first).map_or(Ok(()), Err)
     }
 
     fn add_older(&mut self, trail: &Trail) {
-        let older = trail.changes.iter().filter(|change| change.revision() < self.first);
+        // The backup has all of the revision that a compaction has left incomplete.
+        let first = self.first;
+        self.changes
+            .retain(|change| change.revision() >= first || !covers(trail, change.revision()));
+
+        let older = trail.changes.iter().filter(|change| change.revision() < first);
         self.changes.extend(older.cloned());
+        self.changes.sort_by_key(|change| Reverse(change.revision()));
 
         for range in &trail.covered {
             if *range.start() >= self.first {
@@ -75,6 +100,7 @@ impl History {
             }
             self.first = *range.start();
             self.end = End::Backup;
+            self.is_extended = true;
         }
     }
 
@@ -82,7 +108,7 @@ impl History {
     pub fn truncate(&mut self, limit: usize) {
         let Some(dropped) = self.changes.get(limit) else { return };
 
-        self.first = dropped.revision() + 1;
+        self.first = self.first.max(dropped.revision() + 1);
         self.end = End::Limit;
         self.gaps.retain(|gap| *gap.start() >= self.first);
         self.changes.truncate(limit);
@@ -92,6 +118,10 @@ impl History {
     pub fn has_gap_between(&self, older: Revision, newer: Revision) -> bool {
         self.gaps.iter().any(|gap| older < *gap.end() && *gap.start() < newer)
     }
+}
+
+fn covers(trail: &Trail, revision: Revision) -> bool {
+    trail.covered.iter().any(|range| range.contains(&revision))
 }
 
 #[cfg(test)]
@@ -166,6 +196,14 @@ mod tests {
 
         history.truncate(1);
         assert_eq!(describe(&history), "60? gap 51-54 Limit 46");
+    }
+
+    #[test]
+    fn backup_completes_the_revision_of_a_compaction() {
+        let backup = trail(&[(5, 50)], &[45, 45, 10]);
+        assert_eq!(merged(compacted(46, &[45]), &backup), "45 45 10 Backup 5");
+        assert_eq!(merged(compacted(40, &[45, 45]), &backup), "45 45 10 Backup 5");
+        assert_eq!(merged(compacted(56, &[55]), &backup), "55? 45 45 10 gap 51-55 Backup 5");
     }
 
     #[test]

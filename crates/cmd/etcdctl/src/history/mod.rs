@@ -12,23 +12,28 @@ pub mod cluster;
 mod merge;
 mod previous;
 mod report;
+mod undo;
 
 use crate::backup::{self as backups, AUTH_KEY, IDENTITY, TEMP_DIR, TIMELINE};
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
+use crate::metrics::Metrics;
 use api::pb::etcdserverpb::StatusRequest;
+use api::pb::oxetcdpb::InspectRequest;
 use api::version::Version;
 use api::{ClusterId, Revision};
-use archive::names;
 use archive::restore::{KeyQuery, Request, Target, Trail};
+use archive::{Catalog, Graph, names};
 use cli::progress::Progress;
 use cli::{Call, Command, Exit, Flag, Kind, Parsed, eprint_line, print_line};
-use cluster::{Found, Reader};
+use cluster::{End, Found, Reader};
 use etcdutl::Steps;
 use merge::History;
 use previous::Previous;
 use report::Report;
+use std::ops::RangeInclusive;
 use std::time::Duration;
+use undo::Undo;
 
 pub const COMMAND: Command = Command {
     usage: "history [options] <key>",
@@ -49,7 +54,7 @@ pub const COMMAND: Command = Command {
             "max-revisions",
             Kind::Uint,
             "100000",
-            "Number of revisions that a watch may replay, which Go etcd loads into memory; 0 is no limit",
+            "Number of recent revisions that a watch may replay, which Go etcd loads into memory; 0 is no limit",
         ),
         Flag::new("backup-url", Kind::Text, "", "URL of the cluster's continuous backup"),
         Flag::new(
@@ -79,6 +84,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 /// The first Go etcd that reports progress only to a watch that has caught up.
 const GO_VERSION_MIN: Version = Version { major: 3, minor: 5, patch: 13 };
 
+/// The raft log in a backup that a [`Trail`] was read from.
+struct Log {
+    /// Its objects, except those that were found damaged.
+    catalog: Catalog,
+    /// Whether it is the one that a restore takes without `--timeline`.
+    is_only_tip: bool,
+}
+
 fn run(call: &mut Call) -> Result<(), Exit> {
     let limit = match call.parsed.uint("limit") {
         0 => usize::MAX,
@@ -94,15 +107,23 @@ fn run(call: &mut Call) -> Result<(), Exit> {
 
     // Read the backup first, so that the cluster has every revision that the backup has.
     let has_backup = flags.is_set("backup-url");
-    let trail = has_backup.then(|| read_backup(call, &query, since_ms));
-    let trail = trail.transpose().map_err(Exit::error)?;
+    let backup = has_backup.then(|| read_backup(call, &query, since_ms));
+    let (trail, log) = backup.transpose().map_err(Exit::error)?.unzip();
     let read = uses_cluster.then(|| read_cluster(&ctl, flags, &query, trail.as_ref()));
     let (last, found) = read.transpose()?.unzip();
 
     let mut history = History::merge(found, trail.as_ref())
         .map_err(|revision| other_history(&format!("they differ at revision {revision}")))?;
 
-    // The changes beyond the limit may hold the previous values of the others.
+    // A cluster that is bootstrapped again with the same flags has the same ID.
+    let is_own = |log| history.has_shared_change || backs_up_to(&ctl, flags, log);
+    let is_verified = if uses_cluster { log.as_ref().map(is_own) } else { None };
+    if is_verified == Some(false) && history.is_extended && history.end == End::Whole {
+        history.end = End::Backup;
+    }
+
+    // The changes beyond the limit may hold the previous values and leases of the others.
+    let undo = Undo::of_newest(&history);
     let mut previous = flags.is_true("diff").then(|| previous::from_history(&history));
     history.truncate(limit);
     if let Some(previous) = &mut previous {
@@ -110,8 +131,8 @@ fn run(call: &mut Call) -> Result<(), Exit> {
         if uses_cluster {
             previous::add_from_cluster(&ctl, &history, previous)?;
         }
-        if let Some(trail) = &trail {
-            add_from_backup(call, trail, &history, previous)?;
+        if let (Some(trail), Some(log)) = (&trail, &log) {
+            add_from_backup(call, trail, &log.catalog, &history, previous)?;
         }
     }
 
@@ -120,6 +141,8 @@ fn run(call: &mut Call) -> Result<(), Exit> {
         history: &history,
         cluster_revision: last,
         trail: trail.as_ref(),
+        is_verified,
+        undo,
         previous: previous.as_deref(),
         flags,
         context: &ctl.context,
@@ -129,12 +152,13 @@ fn run(call: &mut Call) -> Result<(), Exit> {
 
 fn parse_query(call: &Call, limit: usize) -> Result<KeyQuery, Exit> {
     let flags = &call.parsed;
+    let compares_values = flags.is_set("backup-url") && !flags.is_true("backup-only");
     let query = KeyQuery {
         key: call.args()[0].clone().into(),
         is_prefix: flags.is_true("prefix"),
         // One more change shows whether the limit has left any out.
         wanted: limit.saturating_add(1),
-        keeps_values: flags.is_true("values") || flags.is_true("diff"),
+        keeps_values: flags.is_true("values") || flags.is_true("diff") || compares_values,
     };
 
     if query.key.is_empty() && !query.is_prefix {
@@ -168,19 +192,65 @@ fn parse_since(flags: &Parsed) -> Result<u64, Exit> {
     }
 }
 
-fn read_backup(call: &Call, query: &KeyQuery, since_ms: u64) -> Result<Trail, archive::Error> {
+fn read_backup(
+    call: &Call,
+    query: &KeyQuery,
+    since_ms: u64,
+) -> Result<(Trail, Log), archive::Error> {
     let flags = &call.parsed;
     let keys = backups::read_keys(flags)?;
 
     let steps = Steps::default();
     let backup = backups::open_url(call, flags.text("backup-url"), &steps)?;
-    let trail = backup.trail(query, since_ms, flags.text("timeline"), &keys, &steps)?;
+    let mut trail = backup.trail(query, since_ms, flags.text("timeline"), &keys, &steps)?;
     steps.clear();
 
     for warning in &trail.warnings {
         eprint_line(format!("Warning: {warning}"));
     }
-    Ok(trail)
+
+    // A restore cannot pass a file that the search has found damaged. Each warning names one.
+    let graph = Graph::new(&backup.inventory);
+    let mut catalog = graph.catalog(trail.timeline);
+    if !trail.warnings.is_empty() {
+        let listed = restorable(&catalog);
+        catalog.objects.retain(|object| {
+            let path = names::object(object);
+            !trail.warnings.iter().any(|warning| warning.contains(&path))
+        });
+        trail.restorable.retain(|range| !listed.contains(range));
+        trail.restorable.extend(restorable(&catalog));
+    }
+
+    let is_only_tip = graph.tips() == [trail.timeline];
+    Ok((trail, Log { catalog, is_only_tip }))
+}
+
+fn restorable(catalog: &Catalog) -> Vec<RangeInclusive<Revision>> {
+    catalog.windows().iter().map(|w| w.first.end.revision..=w.last.end.revision).collect()
+}
+
+/// Returns whether a member's backup status shows that `log` is its own. Only an oxetcd member
+/// reports that status, and only to the root role.
+fn backs_up_to(ctl: &Ctl, flags: &Parsed, log: &Log) -> bool {
+    let request = InspectRequest { with_details: true, ..InspectRequest::default() };
+    let Ok(inspection) = ctl.block_on_quietly(ctl.timed().send(request)) else { return false };
+
+    // The member may reach the store by another URL, and may not have listed a snapshot yet.
+    let uses_store = match inspection.backup.unwrap_or_default().snapshot.as_str() {
+        "" => {
+            inspection.backup_url.trim_end_matches('/')
+                == flags.text("backup-url").trim_end_matches('/')
+        }
+        snapshot => log.catalog.objects.iter().any(|object| names::object(object) == snapshot),
+    };
+
+    // The member also sees the snapshots of other clusters. If it has a backup without a conflict,
+    // that backup is the store's only tip.
+    let metrics = Metrics::parse(&inspection.details.unwrap_or_default().metrics);
+    let has_backup = metrics.sum("oxetcd_backup_restorable_revision") > Some(0.0);
+    let is_undisputed = metrics.sum("oxetcd_backup_conflict") == Some(0.0);
+    uses_store && has_backup && is_undisputed && log.is_only_tip
 }
 
 /// Returns the cluster's revision, and its changes up to that.
@@ -191,7 +261,12 @@ fn read_cluster(
     trail: Option<&Trail>,
 ) -> Result<(Revision, Found), Exit> {
     let probe = ctl.timed().get(backups::range(&query.key).key).count_only();
-    let response = ctl.block_on_quietly(probe.into_future()).map_err(rpc_error)?;
+    let response = ctl.block_on_quietly(probe.into_future()).map_err(|e| match e {
+        client::Error::DeadlineExceeded { .. } if trail.is_some() => {
+            Exit::error(format!("{e}; to read the backup without the cluster, add --backup-only"))
+        }
+        e => rpc_error(e),
+    })?;
     let header = response.header.unwrap_or_default();
     let last = Revision(header.revision);
 
@@ -249,12 +324,16 @@ fn other_history(evidence: &str) -> Exit {
 fn add_from_backup(
     call: &Call,
     trail: &Trail,
+    catalog: &Catalog,
     history: &History,
     previous: &mut [Previous],
 ) -> Result<(), Exit> {
     // One restore serves all later changes, because no listed change of their keys is in between.
     let revisions = previous::unknown(history, previous).map(|(change, _)| change.revision() - 1);
-    let is_restorable = |revision: &Revision| trail.restorable.iter().any(|r| r.contains(revision));
+
+    // The restore names its timeline, so it cannot reach the revisions of a predecessor.
+    let ranges = restorable(catalog);
+    let is_restorable = |revision: &Revision| ranges.iter().any(|r| r.contains(revision));
     let Some(revision) = revisions.filter(is_restorable).min() else { return Ok(()) };
 
     let steps = Steps::cancelable()?;

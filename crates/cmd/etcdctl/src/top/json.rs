@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Describes the sample `now`, with the rates since `before`.
-pub fn render(now: &Sample, before: Option<&Sample>, sizes: &[PrefixSize]) -> Value {
+pub fn render(now: &Sample, before: Option<&Sample>, sizes: Option<&[PrefixSize]>) -> Value {
     let diagnostics = &now.diagnostics;
     let members = &diagnostics.members;
     let problems = super::page::problems(diagnostics);
@@ -26,6 +26,7 @@ pub fn render(now: &Sample, before: Option<&Sample>, sizes: &[PrefixSize]) -> Va
         Err(denied) => json!({"error": denied}),
     });
     let leader = diagnostics.leader().map(|(id, _)| diagnostics.name_of(id));
+    let has_limits = members.iter().any(|member| matches!(member.limits, Some(Ok(_))));
 
     json!({
         "availability": availability,
@@ -36,7 +37,7 @@ pub fn render(now: &Sample, before: Option<&Sample>, sizes: &[PrefixSize]) -> Va
         "findings": Value::from_iter(problems.iter().map(finding)),
         "members": Value::from_iter(rows),
         "events": Value::from_iter(event_log::merge(members).iter().map(|entry| entry.to_json())),
-        "limits": Value::from_iter(limits::merge(members).iter().map(limits::to_json)),
+        "limits": has_limits.then(|| Value::from_iter(limits::merge(members).iter().map(limits::to_json))),
         "usage": usage,
     })
 }
@@ -90,7 +91,7 @@ fn member(member: &Member, interval: Option<&Interval<'_>>) -> Value {
     })
 }
 
-fn describe_usage(usage: &Usage<'_>, sizes: &[PrefixSize]) -> Value {
+fn describe_usage(usage: &Usage<'_>, sizes: Option<&[PrefixSize]>) -> Value {
     let traffic = |(name, rates): &(&Bytes, Rates)| {
         json!({
             "name": String::from_utf8_lossy(name),
@@ -105,6 +106,7 @@ fn describe_usage(usage: &Usage<'_>, sizes: &[PrefixSize]) -> Value {
             "keys": size.keys,
             "bytes": size.bytes,
             "historyBytes": size.history_bytes,
+            "isCut": size.is_cut,
         })
     };
     let watcher = |(member, watcher): &(String, &LaggingWatcher)| {
@@ -130,7 +132,7 @@ fn describe_usage(usage: &Usage<'_>, sizes: &[PrefixSize]) -> Value {
         "missing": usage.missing,
         "busiestClients": Value::from_iter(usage.clients.iter().map(traffic)),
         "busiestPrefixes": Value::from_iter(usage.prefixes.iter().map(traffic)),
-        "largestPrefixes": Value::from_iter(sizes.iter().map(size)),
+        "largestPrefixes": sizes.map(|sizes| Value::from_iter(sizes.iter().map(size))),
         "laggingWatchers": Value::from_iter(usage.watchers.iter().map(watcher)),
         "slowRequests": Value::from_iter(usage.slow.iter().map(slow)),
     })

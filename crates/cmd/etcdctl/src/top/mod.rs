@@ -82,8 +82,9 @@ async fn run_once(ctl: &Ctl, interval: Duration, is_json: bool) -> Result<(), Ex
 
     let sizes = largest_prefixes(ctl, &sample).await;
     if is_json {
-        print_line(json::render(&sample, before.as_ref(), &sizes))?;
+        print_line(json::render(&sample, before.as_ref(), sizes.as_deref()))?;
     } else {
+        let sizes = sizes.unwrap_or_default();
         print(Page::new(&sample, before.as_ref(), &sizes).to_text(screen::text_width()))?;
     }
 
@@ -120,7 +121,7 @@ async fn send_pages(ctl: &Ctl, interval: Duration, pages: mpsc::Sender<Page>) {
 
         // A scan can take seconds, so the problems are shown first.
         if sample.at >= next_scan {
-            sizes = largest_prefixes(ctl, &sample).await;
+            sizes = largest_prefixes(ctl, &sample).await.unwrap_or_default();
             next_scan = sample.at + SIZES_INTERVAL;
             let _ = pages.send(Page::new(&sample, before.as_ref(), &sizes)).await;
         }
@@ -147,13 +148,13 @@ async fn count_leases(ctl: &Ctl, diagnostics: &Diagnostics) -> Option<usize> {
 }
 
 /// Returns the largest top-level prefixes. One that holds most of the data, such as Kubernetes'
-/// `/registry/`, is replaced with its children.
-async fn largest_prefixes(ctl: &Ctl, sample: &Sample) -> Vec<PrefixSize> {
-    let Some(member) = usage::scanner(&sample.diagnostics.members) else { return Vec::new() };
+/// `/registry/`, is replaced with its children. Returns `None` if no member has reported them.
+async fn largest_prefixes(ctl: &Ctl, sample: &Sample) -> Option<Vec<PrefixSize>> {
+    let member = usage::scanner(&sample.diagnostics.members)?;
     let client = ctl.timed().with_endpoint(&member.endpoint);
     let stored = |size: &PrefixSize| size.bytes.saturating_add(size.history_bytes);
 
-    let top = client.send(SizeRequest::default()).await.unwrap_or_default();
+    let top = client.send(SizeRequest::default()).await.ok()?;
     let total = stored(&top.total.unwrap_or_default());
     let mut sizes = top.children;
 
@@ -168,5 +169,5 @@ async fn largest_prefixes(ctl: &Ctl, sample: &Sample) -> Vec<PrefixSize> {
         sizes.sort_by_key(|size| std::cmp::Reverse(stored(size)));
     }
 
-    sizes
+    Some(sizes)
 }

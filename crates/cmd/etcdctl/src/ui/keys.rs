@@ -187,7 +187,7 @@ pub async fn history(
         let change = match reader.step(key, Revision(revision)).await? {
             Step::Change(change) => change,
             Step::Compacted => return Ok(json!({"items": items, "compacted": true})),
-            Step::AbsentSince(start, _) => {
+            Step::AbsentSince(start) => {
                 return Ok(json!({"items": items, "absentSince": start.to_string()}));
             }
         };

@@ -521,7 +521,7 @@ for (const [server, programs] of [
       await page.getByLabel("Search").pressSequentially("never\n");
       await page.getByRole("link", { name: "Open this exact key" }).click();
       await press("Show its history");
-      await see("has not existed since revision 3");
+      await see("has not existed since revision 4");
 
       await go("keys");
       await press("Watch changes");
