@@ -39,6 +39,7 @@ pub struct Refusal {
 #[derive(Debug)]
 struct Check {
     material: Weak<Material>,
+    at: SystemTime,
     reuse_until: SystemTime,
     result: Result<(), Refusal>,
 }
@@ -78,13 +79,29 @@ impl ClientChain {
         (has_same_files && now < check.reuse_until).then(|| check.result.clone())
     }
 
+    /// Returns the time of the latest [`ClientChain::verify`], if there has been one.
+    pub fn verified_at(&self) -> Option<SystemTime> {
+        self.latest.lock().as_ref().map(|check| check.at)
+    }
+
     /// Verifies the chain as a handshake at `now` would, with the files that are now in use.
+    ///
+    /// Unlike a handshake, it reports the expiry of the client's own certificate only if that is
+    /// the only fault. An expiry may be routine, and must not hide a removed CA or a revocation.
     ///
     /// # Errors
     /// Such a handshake would fail.
     pub fn verify(&self, now: SystemTime) -> Result<(), Refusal> {
         let material = self.store.material();
-        let result = self.verify_with(&material, now);
+        let mut result = self.verify_with(&material, now);
+
+        // Verification stops at the expiry, so repeat it for the last second of the validity.
+        if now > self.summary.not_after
+            && let Err(refusal) = self.verify_with(&material, self.summary.not_after)
+            && refusal.kind != RejectionKind::Expired
+        {
+            result = Err(refusal);
+        }
 
         let mut reuse_until = now + REUSE;
         if result.is_ok() {
@@ -92,7 +109,8 @@ impl ClientChain {
         }
 
         let material = Arc::downgrade(&material);
-        *self.latest.lock() = Some(Check { material, reuse_until, result: result.clone() });
+        *self.latest.lock() =
+            Some(Check { material, at: now, reuse_until, result: result.clone() });
         result
     }
 

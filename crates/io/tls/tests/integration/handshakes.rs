@@ -387,3 +387,39 @@ async fn certificate_and_key_are_reloaded_only_if_they_match() {
     handshake(&server, pair("one")).await.expect("handshake must succeed with the restored files");
     assert_eq!(server.reload_error(), None);
 }
+
+#[tokio::test]
+async fn expiry_of_an_open_connection_does_not_hide_a_removed_ca() {
+    let dir = TempDir::new();
+    let (ca, issuer) = generate_ca("ca", &[], None);
+    let mut params = CertificateParams::default();
+    params.not_after = rcgen::date_time_ymd(3000, 1, 1);
+    let key = KeyPair::generate().unwrap();
+    let client = Settings {
+        cert: dir.write("client.crt", &params.signed_by(&key, &issuer).unwrap().pem()),
+        key: dir.write("client.key", &key.serialize_pem()),
+        ..pair("one")
+    };
+
+    let trusted_ca = dir.write("trusted.crt", &ca);
+    let store = CertStore::open(Settings { trusted_ca, ..pair("server") }).unwrap();
+    let server = Server::new(store.clone(), &["h2"]).unwrap();
+    let client = Client::new(CertStore::open(client).unwrap(), &["h2"]).unwrap();
+
+    let (ours, theirs) = tokio::io::duplex(1 << 16);
+    let limiter = HandshakeLimiter::default();
+    let (accepted, _connected) = tokio::join!(
+        server.handshake(ours, &limiter, |_| Ok(())),
+        client.connect("localhost", theirs)
+    );
+    let chain = server.client_chain(&accepted.unwrap()).unwrap();
+    assert_eq!(chain.verified_at(), None);
+
+    let later = chain.summary().not_after + std::time::Duration::from_secs(1);
+    assert_eq!(chain.verify(later).unwrap_err().kind, tls::RejectionKind::Expired);
+    assert_eq!(chain.verified_at(), Some(later));
+
+    dir.put("ca.crt", "trusted.crt");
+    store.reload();
+    assert_eq!(chain.verify(later).unwrap_err().kind, tls::RejectionKind::UnknownAuthority);
+}
