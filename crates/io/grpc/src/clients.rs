@@ -9,7 +9,7 @@ use member::access::Origin;
 use member::connections::{self, Connection, Verdict};
 use member::rejections::RejectionLog;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -122,11 +122,15 @@ impl ClientRegistry {
         let now = SystemTime::now();
 
         // One client may have hundreds of connections. The oldest stands for all of them.
+        let mut seen = HashSet::new();
+        let chains = open.iter().filter_map(|connection| connection.chain.as_ref());
+        let distinct = chains.filter(|chain| seen.insert(chain.encoded()));
+
         let deadline = Instant::now() + VERIFY_TIME_MAX;
         let mut certificates = HashMap::new();
-        for chain in open.iter().filter_map(|connection| connection.chain.as_ref()) {
-            let check = || (describe(chain.summary()), verdict(chain, now, deadline));
-            certificates.entry(chain.encoded()).or_insert_with(check);
+        for chain in stalest_first(distinct, |chain| chain.verified_at()) {
+            let checked = (describe(chain.summary()), verdict(chain, now, deadline));
+            certificates.insert(chain.encoded(), checked);
         }
 
         let (groups, omitted_connections) =
@@ -153,6 +157,18 @@ impl OpenConnection {
         let of_token = self.owner.token_user().lock().clone();
         of_token.or_else(|| self.common_name.as_deref().cloned()).unwrap_or_default()
     }
+}
+
+/// Orders `chains` by their latest verification, starting with those that have had none. Successive
+/// reports thus reach all of them, even if results expire before that.
+fn stalest_first<T>(
+    chains: impl Iterator<Item = T>,
+    verified_at: impl Fn(&T) -> Option<SystemTime>,
+) -> Vec<T> {
+    // Each key is read once, because a concurrent report may change it.
+    let mut chains = Vec::from_iter(chains);
+    chains.sort_by_cached_key(verified_at);
+    chains
 }
 
 /// Returns what a handshake at `now` would make of `chain`. Verifies nothing after `deadline`.
@@ -190,4 +206,23 @@ fn describe(certificate: &CertSummary) -> ClientCertificate {
 fn unix_seconds(time: SystemTime) -> i64 {
     let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_with_time_for_two_chains_reach_all_of_them_in_turn() {
+        let mut verified_at = [None; 5];
+        let mut verified = Vec::new();
+
+        for second in 0..4 {
+            for chain in stalest_first(0..5, |chain| verified_at[*chain]).into_iter().take(2) {
+                verified_at[chain] = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(second));
+                verified.push(chain);
+            }
+        }
+        assert_eq!(verified, [0, 1, 2, 3, 4, 0, 1, 2]);
+    }
 }
