@@ -98,17 +98,22 @@ pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
     let probes = handler.inspector.probes.get(probe_peers(handler));
     let details = async { if with_details { Some(details(handler).await) } else { None } };
     let relocation = timeout(PART_TIMEOUT, relocation(handler));
-    let clients = handler.inspector.clients.get(clients(handler));
+    let registry = handler.shared.clients.clone();
+    let clients = clients(&handler.inspector.clients, move || registry.report());
     let (peers, details, relocation, clients) = tokio::join!(probes, details, relocation, clients);
 
     let relocation = relocation.ok().flatten();
     Inspection { details, relocation, clients, ..handler.shared.journal.report(peers) }
 }
 
-/// Lists the clients on another thread. Returns `None` if the member stops first.
-async fn clients(handler: &Handler) -> Option<ClientReport> {
-    let registry = handler.shared.clients.clone();
-    tokio::task::spawn_blocking(move || registry.report()).await.ok()
+/// Runs `report` on another thread, unless `cache` has its result. Returns `None` after
+/// [`PART_TIMEOUT`], or if the member stops first.
+async fn clients(
+    cache: &Cached<Option<ClientReport>>,
+    report: impl FnOnce() -> ClientReport + Send + 'static,
+) -> Option<ClientReport> {
+    let compute = async { tokio::task::spawn_blocking(report).await.ok() };
+    timeout(PART_TIMEOUT, cache.get(compute)).await.ok().flatten()
 }
 
 async fn relocation(handler: &Handler) -> Option<Relocation> {
@@ -222,4 +227,22 @@ async fn probe(client: &PeerClient, peer: &pb::Member) -> PeerLink {
         None => link.dial_error = "it has no valid peer URL".to_owned(),
     }
     link
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn stalled_client_report_is_left_out() {
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let stalled = move || {
+            let _ = released.recv();
+            ClientReport::default()
+        };
+
+        let report = timeout(PART_TIMEOUT * 30, clients(&Cached::default(), stalled)).await;
+        drop(release);
+        assert_eq!(report, Ok(None));
+    }
 }
