@@ -9,8 +9,10 @@ use oxetcd_e2e::process::{Launch, free_port};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::{http, net};
 use serde_json::Value;
-use std::net::TcpListener;
+use std::io::ErrorKind;
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The JSON report of `check doctor`.
 struct Report(Value);
@@ -328,14 +330,48 @@ fn suspended_member_is_not_taken_for_healthy() {
     Report::wait_for(&etcdctl, &["unreachable"]).assert_first_problem(&["m3"]);
 }
 
+/// Makes `listener` drop connection attempts as a firewall does, by filling its accept queue.
+/// Returns the connections that fill it.
+fn drop_connections(listener: &TcpListener) -> Vec<TcpStream> {
+    rustix::net::listen(listener, 0).unwrap();
+    let address = listener.local_addr().unwrap();
+
+    let mut queued = Vec::new();
+    loop {
+        match TcpStream::connect_timeout(&address, Duration::from_secs(1)) {
+            Ok(stream) => queued.push(stream),
+            Err(e) if e.kind() == ErrorKind::TimedOut => return queued,
+            Err(e) => panic!("failed to fill the accept queue: {e}"),
+        }
+    }
+}
+
+#[test]
+fn go_member_whose_client_port_hangs_is_not_running_despite_its_heartbeats() {
+    let Some(reference) = Reference::find() else { return };
+
+    // The kernel completes the TCP handshake, and nothing responds.
+    let hung = TcpListener::bind("127.0.0.1:0").unwrap();
+    let advertised = format!("--advertise-client-urls=http://{}", hung.local_addr().unwrap());
+
+    let dir = TempDir::for_cluster("hung-go");
+    let binaries = vec![reference.program("3.7", "etcd"); 3];
+    let cluster = TestCluster::bootstrap_with(&binaries, dir.path(), |n, launch| {
+        if n == 2 { launch.with_flags(&[&advertised]) } else { launch }
+    });
+
+    let etcdctl = Etcdctl::new(&cluster.url(0)).with("--command-timeout=5s");
+    Report::wait_for(&etcdctl, &["unreachable"]).assert_first_problem(&["m3"]);
+}
+
 #[test]
 fn go_member_behind_a_firewall_is_running_unless_it_is_frozen() {
     let Some(reference) = Reference::find() else { return };
     let go = reference.program("3.7", "etcd");
 
     for first in [go.clone(), oxetcd_binary()] {
-        // Like a firewall that drops packets, this port neither refuses nor responds.
         let firewall = TcpListener::bind("127.0.0.1:0").unwrap();
+        let _queued = drop_connections(&firewall);
         let hidden = format!("--advertise-client-urls=http://{}", firewall.local_addr().unwrap());
 
         let dir = TempDir::for_cluster("firewalled-go");

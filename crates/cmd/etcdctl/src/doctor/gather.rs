@@ -211,7 +211,7 @@ pub(super) async fn members_of(
     // Open peer connections do not show that a hung member works.
     reachability::set_liveness(&mut members);
     for member in &mut members {
-        let is_hung = member.is_hung && member.state.is_err() && !member.is_sending;
+        let is_hung = member.is_hung && member.state.is_err();
         if is_hung && member.liveness == Liveness::Connected {
             member.liveness = Liveness::Unknown;
         }

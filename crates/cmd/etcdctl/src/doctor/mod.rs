@@ -70,7 +70,7 @@ pub struct Member {
     pub liveness: Liveness,
     /// Whether the process has accepted a request for its status, and has not responded.
     pub is_hung: bool,
-    /// Whether its peers receive raft messages from it, although it is silent toward this host.
+    /// Whether its peers receive raft messages from it, although this host cannot connect to it.
     pub is_sending: bool,
     /// Whether the member has refused its status, because it needs other credentials.
     pub needs_login: bool,
