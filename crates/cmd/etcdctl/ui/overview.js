@@ -152,7 +152,7 @@ function describeCheck({ hasStatus, groups, unhashed, problems, findings }) {
   else sentences.push(`Compared the data of ${compared.join(", and separately of ")}.`);
   if (groups.length > 1) {
     const sides = groups.map((group) => group.join(", ")).join(" with ");
-    sentences.push(`Could not compare ${sides}, because their compactions or clusters differ.`);
+    sentences.push(`Could not compare ${sides}, because their compactions differ.`);
   }
   if (unhashed.length > 0) sentences.push(`Did not read the data of ${unhashed.join(", ")}.`);
 

@@ -170,7 +170,7 @@ pub(super) fn voters(diagnostics: &Diagnostics) -> impl Iterator<Item = &Member>
     diagnostics.members.iter().filter(|member| member.is_listed && !member.is_learner)
 }
 
-fn clusters(diagnostics: &Diagnostics) -> BTreeSet<u64> {
+pub(super) fn clusters(diagnostics: &Diagnostics) -> BTreeSet<u64> {
     states(diagnostics).map(|(_, state)| state.cluster).collect()
 }
 
@@ -924,17 +924,7 @@ type MembersByHash<'a> = BTreeMap<u32, Vec<&'a Member>>;
 
 /// Compares the voters' hashes, and blames a member only if a quorum of the others agrees.
 fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    if clusters(diagnostics).len() > 1 {
-        return;
-    }
-
-    // Group the hashes by compact revision. A hash covers only the revisions after the last
-    // compaction, so hashes from different groups are not comparable.
-    let mut hashes: BTreeMap<i64, Vec<(&Member, u32)>> = BTreeMap::new();
-    for member in &diagnostics.members {
-        let Some(hash) = member.hash else { continue };
-        hashes.entry(hash.compacted).or_default().push((member, hash.hash));
-    }
+    let Some(hashes) = diagnostics.comparable_groups() else { return };
 
     let voter_count = voters(diagnostics).count().max(hashes.values().map(Vec::len).sum());
     let groups: BTreeMap<i64, Tally<u32, &Member>> =

@@ -1,7 +1,7 @@
 //! Facts about the whole cluster. The doctor, `top` and the console all take them from here, so
 //! that they agree.
 
-use super::diagnose::{states, voters};
+use super::diagnose::{clusters, states, voters};
 use super::{Diagnostics, Member, Quota};
 use crate::globals::Ctl;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,15 +75,21 @@ impl Diagnostics {
         self.active_alarms().into_iter().map(|(alarm, _)| alarm).collect()
     }
 
-    /// Returns the groups of members whose hashes can be compared. A hash covers only the revisions
-    /// after the last compaction, so a member that is at another one is in another group.
-    pub fn comparable_groups(&self) -> Vec<Vec<&Member>> {
-        let mut groups = BTreeMap::<_, Vec<&Member>>::new();
-        for (member, state) in states(self) {
-            let Some(hash) = member.hash else { continue };
-            groups.entry((state.cluster, hash.compacted)).or_default().push(member);
+    /// Returns the members and their hashes by compact revision. A hash covers only the revisions
+    /// after the last compaction, so only those within one group can be compared.
+    ///
+    /// Returns `None` if the members belong to several clusters, because nothing is compared then.
+    pub fn comparable_groups(&self) -> Option<BTreeMap<i64, Vec<(&Member, u32)>>> {
+        if clusters(self).len() > 1 {
+            return None;
         }
-        groups.into_values().collect()
+
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for member in &self.members {
+            let Some(hash) = member.hash else { continue };
+            groups.entry(hash.compacted).or_default().push((member, hash.hash));
+        }
+        Some(groups)
     }
 
     /// Returns the member that has used the largest part of its quota.

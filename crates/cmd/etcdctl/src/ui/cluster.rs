@@ -265,13 +265,14 @@ pub async fn full_check(console: &Console) -> Value {
 
 fn describe_check(diagnostics: &Diagnostics) -> Value {
     let names = |members: &[&Member]| Vec::from_iter(members.iter().map(|m| m.display_name()));
-    let groups = diagnostics.comparable_groups();
+    let groups = diagnostics.comparable_groups().unwrap_or_default().into_values();
+    let groups = groups.map(|group| Vec::from_iter(group.into_iter().map(|(member, _)| member)));
     let unhashed = Vec::from_iter(diagnostics.current().filter(|member| member.hash.is_none()));
 
     json!({
         "findings": describe_findings(&doctor::diagnose(diagnostics)),
         "hasStatus": diagnostics.has_status(),
-        "groups": Vec::from_iter(groups.iter().map(|group| names(group))),
+        "groups": Vec::from_iter(groups.map(|group| names(&group))),
         "unhashed": names(&unhashed),
     })
 }
@@ -357,5 +358,19 @@ mod tests {
         let check = describe_check(&Diagnostics { members, ..Diagnostics::default() });
         assert_eq!(check["groups"], json!([["m1", "m3"], ["m2"]]));
         assert_eq!(check["unhashed"], json!(["m4"]));
+    }
+
+    #[test]
+    fn nothing_is_compared_if_the_members_belong_to_several_clusters() {
+        let member = |(id, cluster)| Member {
+            id,
+            state: Ok(State { cluster, ..State::default() }),
+            hash: Some(doctor::Hash::default()),
+            ..Member::default()
+        };
+        let members = [(1, 7), (2, 7), (3, 8)].map(member).into();
+
+        let check = describe_check(&Diagnostics { members, ..Diagnostics::default() });
+        assert_eq!(check["groups"], json!([]));
     }
 }
