@@ -210,8 +210,8 @@ const COMMANDS: &[Command] = &[
                watchers, and the clients that were rejected in the last hour. It needs the root \
                role.\n\nRECONNECT says whether the member's current CAs and revocation list would \
                accept the certificate again. Open connections survive a change of those files, so \
-               check this column before you restart a member.\n\nThe exit code is 1 if the list is \
-               incomplete, for example because a member is unreachable or runs Go etcd. The \
+               check this column before you restart a member.\n\nThe exit code is 1 if the list of \
+               connections is incomplete, for example because a member is unreachable or runs Go etcd. The \
                supported output formats are simple, table and json.",
         group: CLUSTER,
         is_extension: true,

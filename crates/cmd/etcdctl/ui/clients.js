@@ -36,7 +36,8 @@ function expiry({ certificate, validity, expiresInSeconds: seconds }) {
 
 function reconnect({ reconnect, reason, validity }) {
   if (reconnect !== "refused") return reconnect;
-  const tone = { outlived: "", expired: "warning" }[validity] ?? "critical";
+  const toneOfExpiry = reason === "expired" ? { outlived: "", expired: "warning" }[validity] : null;
+  const tone = toneOfExpiry ?? "critical";
   return html`<${Badge} tone=${tone}>${`refused: ${reason}`}<//>`;
 }
 
@@ -73,7 +74,12 @@ function List({ title, note, rows, columns, empty }) {
 }
 
 export function Clients({ cluster: { clients: report } }) {
-  const { gaps, members, clients, rejections } = report;
+  const { members, clients, rejections } = report;
+  // Any host can overflow the rejections, which says nothing about the connections.
+  const gaps = report.gaps.filter((gap) => gap.list !== "rejections");
+  const overflows = report.gaps
+    .filter((gap) => gap.list === "rejections")
+    .map((gap) => `; ${gap.problem}`);
   const notice = html`<div class="notice warning" role="status">
     ${`The lists are incomplete: ${gaps.map((gap) => gap.problem).join(". ")}.`}
   </div>`;
@@ -93,7 +99,7 @@ export function Clients({ cluster: { clients: report } }) {
     />
     <${List}
       title="Rejected"
-      note=${`in the last hour${starts.join("")}`}
+      note=${`in the last hour${starts.join("")}${overflows.join("")}`}
       rows=${rejections}
       columns=${REJECTED}
       empty=${`No client was rejected by ${names}.`}

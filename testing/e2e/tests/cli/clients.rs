@@ -71,6 +71,21 @@ fn report(etcdctl: &Etcdctl, command: &str) -> Value {
     serde_json::from_str(&output.out).unwrap_or_else(|e| panic!("{e}: {output:?}"))
 }
 
+/// Waits until `command` succeeds, and returns its output. A busy member may miss its timeouts.
+fn wait_for_success(etcdctl: &Etcdctl, command: &str) -> String {
+    wait_until(command, || {
+        let output = etcdctl.run(command);
+        println!("{output:?}");
+        assert!(!output.out.contains("CRITICAL client-rejected"), "{output:?}");
+        (output.code == Some(0)).then_some(output.out)
+    })
+}
+
+/// Waits until all members have listed their clients, and returns the report.
+fn complete_report(etcdctl: &Etcdctl) -> Value {
+    serde_json::from_str(&wait_for_success(etcdctl, "clients -w json")).unwrap()
+}
+
 /// Returns whether `value` has all fields of `pattern`.
 fn matches(value: &Value, pattern: &Value) -> bool {
     match pattern.as_object() {
@@ -101,6 +116,20 @@ fn wait_for_finding(etcdctl: &Etcdctl, check: &str) -> (Value, Value) {
     })
 }
 
+/// Calls `attempt` until the doctor warns of rejected clients and says so in its first sentence.
+/// Returns the finding.
+fn wait_for_lockout<T>(etcdctl: &Etcdctl, attempt: impl Fn() -> T) -> Value {
+    wait_until("a warning of rejected clients", || {
+        let _client = attempt();
+        let (doctor, finding) = wait_for_finding(etcdctl, "client-rejected");
+        assert_ne!(finding["severity"], "critical");
+
+        let headline = doctor["availability"].as_str().unwrap();
+        let is_announced = headline.contains("others have failed to connect");
+        (is_announced && finding["severity"] == "warning").then_some(finding)
+    })
+}
+
 #[track_caller]
 fn assert_contains(text: &Value, part: &str) {
     assert!(text.as_str().unwrap().contains(part), "{part} is not in {text}");
@@ -119,7 +148,12 @@ fn client_that_a_ca_rotation_has_missed_is_found_before_and_after_a_restart() {
     let row = wait_for_row(&admin, "clients", json!({"certificate": certificate, "watchers": 1}));
     let expected = json!({"member": "m2", "host": "127.0.0.1", "user": "api-server"});
     assert!(matches(&row, &expected) && row["reconnect"] == "accepted", "{row}");
-    assert!(!admin.run("check doctor").out.contains(" client-"));
+    let doctor = wait_until("a healthy report that covers all clients", || {
+        let doctor = report(&admin, "check doctor");
+        let has_gaps = find(&doctor["findings"], &json!({"check": "clients"})).is_some();
+        (doctor["availability"] == "Clients can read and write." && !has_gaps).then_some(doctor)
+    });
+    assert!(!doctor["findings"].to_string().contains("\"client-"), "{doctor}");
 
     // The open connection survives the end of the rotation.
     pki.trust(&[&pki.new]);
@@ -130,7 +164,7 @@ fn client_that_a_ca_rotation_has_missed_is_found_before_and_after_a_restart() {
 
     admin.ok("put k v");
     assert_eq!(api_server.take(3), ["PUT", "k", "v"]);
-    let table = admin.run("clients").out;
+    let table = wait_for_success(&admin, "clients");
     let first = table.lines().nth(2).unwrap();
     assert!(first.contains("old-ca") && first.ends_with("REFUSED: unknown_authority"), "{table}");
 
@@ -142,10 +176,8 @@ fn client_that_a_ca_rotation_has_missed_is_found_before_and_after_a_restart() {
     let line = r#""cert-issuer":"old-ca","cert-name":"api-server""#;
     assert!(cluster.server(1).wait_for_log(line, CLUSTER_TIMEOUT), "{}", cluster.logs());
 
-    let (doctor, finding) = wait_for_finding(&admin, "client-rejected");
-    assert_eq!(finding["severity"], "warning");
+    let finding = wait_for_lockout(&admin, || ());
     assert_contains(&finding["problem"], "\"api-server\" at 127.0.0.1 (unknown_authority)");
-    assert_contains(&doctor["availability"], "others have failed to connect");
 
     // Trusting the old CA again lets it back in.
     pki.trust(&[&pki.old, &pki.new]);
@@ -171,7 +203,7 @@ fn expiring_and_revoked_certificates_of_open_connections_are_found() {
     assert_contains(&finding["problem"], "\"app\" at 127.0.0.1 (revoked)");
 
     drop(client);
-    let is_listed = || find(&report(&admin, "clients")["clients"], &json!({"user": "app"}));
+    let is_listed = || find(&complete_report(&admin)["clients"], &json!({"user": "app"}));
     wait_until("the end of the connection", || is_listed().is_none().then_some(()));
 }
 
@@ -198,7 +230,7 @@ fn each_rejection_has_its_reason_and_none_is_critical() {
 
     // A TCP probe is no rejection.
     TcpStream::connect(cluster.server(0).client_address()).unwrap();
-    assert_eq!(report(&admin, "clients")["rejections"], json!([]));
+    assert_eq!(complete_report(&admin)["rejections"], json!([]));
     assert_eq!(count("handshake"), 0.0);
 
     let foreign = TestCa::new(pki.dir.path(), "foreign");
@@ -226,11 +258,15 @@ fn each_rejection_has_its_reason_and_none_is_critical() {
         assert!(count(reason) >= 1.0, "{reason}");
     }
 
-    let table = admin.ok("clients");
+    let table = wait_for_success(&admin, "clients");
     assert!(table.contains(r"evil\u{1b}[2J\n\u{202e}  foreign"), "{table}");
-    let doctor = admin.ok("check doctor");
+    let json = wait_for_success(&admin, "clients -w json");
+    assert!(json.contains(r"evil\u001b[2J\n\u202e"), "{json}");
+
+    wait_for_lockout(&admin, || pki.watch(&url, &stranger));
+    let doctor = wait_for_success(&admin, "check doctor");
     assert!(doctor.contains("WARNING  client-rejected"), "{doctor}");
-    assert!(!(table + &doctor).contains(['\x1b', '\u{202e}']));
+    assert!(!(table + &json + &doctor).contains(['\x1b', '\u{202e}']));
 }
 
 #[test]
@@ -257,6 +293,9 @@ fn only_root_sees_the_users_of_tokens_and_failed_logins() {
 
     anonymous.fails("--user=alice:wrong get k", "authentication failed");
     wait_for_row(&root, "rejections", json!({"user": "alice", "reason": "login"}));
+
+    let retry = || anonymous.fails("--user=alice:wrong get k", "authentication failed");
+    assert_contains(&wait_for_lockout(&root, retry)["problem"], "\"alice\" at 127.0.0.1 (login)");
 
     for (flags, cause) in [("", "--user"), ("--user=alice:secret", "only for the root role")] {
         let output = anonymous.run(&format!("{flags} clients"));

@@ -1,6 +1,6 @@
 //! Formats the clients as the object that `docs/reference/clients.md` describes.
 
-use super::{Clients, Connected, Rejected, Validity};
+use super::{Clients, Connected, List, Rejected, Validity};
 use api::pb::oxetcdpb::ClientCertificate;
 use serde_json::{Value, json};
 
@@ -11,17 +11,41 @@ impl Clients<'_> {
             json!({"name": member.display_name(), "rejectionsWindowMs": report.rejections_window_ms})
         });
         let gaps = self.gaps.iter().map(|gap| {
-            json!({"member": gap.member.map(|member| member.display_name()), "problem": gap.text})
+            let member = gap.member.map(|member| member.display_name());
+            let list = gap.list.map(|list| match list {
+                List::Connected => "clients",
+                List::Rejected => "rejections",
+            });
+            json!({"member": member, "list": list, "problem": gap.text})
         });
 
         json!({
-            "complete": self.gaps.is_empty(),
+            "complete": self.is_complete(List::Connected),
+            "rejectionsComplete": self.is_complete(List::Rejected),
             "gaps": Vec::from_iter(gaps),
             "members": Vec::from_iter(members),
             "clients": Vec::from_iter(self.connected.iter().map(connected)),
             "rejections": Vec::from_iter(self.rejected.iter().map(rejected)),
         })
     }
+}
+
+/// Serializes `value` with `\uXXXX` for each invisible character, so that a client's text can
+/// neither control the terminal nor reorder a line. `serde_json` escapes only those below U+0020.
+pub fn for_terminal(value: &Value) -> String {
+    let mut text = String::new();
+    for c in value.to_string().chars() {
+        let is_visible = matches!(c, ' '..='~') || c.escape_debug().len() == 1;
+        if is_visible {
+            text.push(c);
+            continue;
+        }
+
+        for unit in c.encode_utf16(&mut [0; 2]) {
+            text += &format!("\\u{unit:04x}");
+        }
+    }
+    text
 }
 
 fn connected(row: &Connected<'_>) -> Value {
@@ -65,4 +89,18 @@ fn certificate(certificate: &ClientCertificate) -> Value {
         "notBefore": format!("{:.0}", time(certificate.not_before)),
         "notAfter": format!("{:.0}", time(certificate.not_after)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invisible_characters_are_escaped_and_keep_their_value() {
+        let value = json!(["\u{9b}\x7f\u{202e}\u{e0001}\x1b\\\"é"]);
+
+        let text = for_terminal(&value);
+        assert_eq!(text, r#"["\u009b\u007f\u202e\udb40\udc01\u001b\\\"é"]"#);
+        assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), value);
+    }
 }

@@ -3,6 +3,7 @@
 use crate::doctor::{Member, is_oxetcd};
 use api::pb::oxetcdpb::{ClientCertificate, ClientRejection, ClientReport, ConnectionGroup};
 use member::connections::urgency;
+use tls::RejectionKind;
 
 /// Time before its expiry from which a certificate counts as expiring, in seconds.
 const EXPIRY_NOTICE_S: i64 = 30 * 86_400;
@@ -43,8 +44,18 @@ pub struct Rejected<'a> {
 pub struct Gap<'a> {
     /// The member that it concerns, or `None` for the whole cluster.
     pub member: Option<&'a Member>,
+    /// The list that it concerns, or `None` for both.
+    pub list: Option<List>,
     /// A sentence that names the member and the cause.
     pub text: String,
+}
+
+/// One of the two lists. Any host can overflow that of the rejections, so its gaps must not affect
+/// the other list or the exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum List {
+    Connected,
+    Rejected,
 }
 
 /// How near a certificate is to its expiry.
@@ -89,6 +100,15 @@ impl Connected<'_> {
         Some(Validity::of(self.group.certificate.as_ref()?, self.now))
     }
 
+    /// Returns whether a new handshake would fail for another reason than the expiry of the
+    /// client's own certificate.
+    pub fn is_untrusted(&self) -> bool {
+        let Some(cause) = &self.group.refusal else { return false };
+
+        let has_expired = self.seconds_left().is_some_and(|seconds| seconds <= 0);
+        !has_expired || cause.reason != RejectionKind::Expired.name()
+    }
+
     /// Returns the seconds until the certificate expires, which are negative once it has.
     pub fn seconds_left(&self) -> Option<i64> {
         Some(self.group.certificate.as_ref()?.not_after.saturating_sub(self.now))
@@ -117,18 +137,28 @@ impl<'a> Clients<'a> {
                 Some(report) => clients.add(member, report),
                 // An endpoint that has failed and is no listed member hides no client.
                 None if is_listed && !member.is_listed => {}
-                None => clients.add_gap(member, &why_missing(member)),
+                None => clients.add_gap(member, None, &why_missing(member)),
             }
         }
 
         if !is_listed && !clients.reports.is_empty() {
             let text = "no endpoint returned the member list, so there may be other members".into();
-            clients.gaps.push(Gap { member: None, text });
+            clients.gaps.push(Gap { member: None, list: None, text });
         }
 
         clients.connected.sort_by_key(|connected| urgency(connected.group));
         clients.rejected.sort_by_key(|rejected| rejected.rejection.age_ms);
         clients
+    }
+
+    /// Returns the reasons for which `list` is incomplete.
+    pub fn gaps_in(&self, list: List) -> impl Iterator<Item = &Gap<'a>> {
+        self.gaps.iter().filter(move |gap| gap.list.is_none_or(|own| own == list))
+    }
+
+    /// Returns whether `list` has no gaps.
+    pub fn is_complete(&self, list: List) -> bool {
+        self.gaps_in(list).next().is_none()
     }
 
     fn add(&mut self, member: &'a Member, report: &'a ClientReport) {
@@ -140,32 +170,44 @@ impl<'a> Clients<'a> {
 
         if report.omitted_connections > 0 {
             let count = report.omitted_connections;
-            self.add_gap(member, &format!("has {count} more connections than it can list"));
+            let problem = format!("has {count} more connections than it can list");
+            self.add_gap(member, Some(List::Connected), &problem);
         }
         if report.groups.iter().any(|group| group.is_unchecked) {
-            self.add_gap(member, "has not verified all certificates yet; run the command again");
+            let problem = "has not verified all certificates yet; run the command again";
+            self.add_gap(member, Some(List::Connected), problem);
         }
         if report.has_dropped_rejections {
-            self.add_gap(member, "has rejected more clients than it can list; see its log");
+            let problem = "has rejected more clients than it can list; see its log";
+            self.add_gap(member, Some(List::Rejected), problem);
         }
     }
 
-    fn add_gap(&mut self, member: &'a Member, problem: &str) {
+    fn add_gap(&mut self, member: &'a Member, list: Option<List>, problem: &str) {
         let text = format!("{} {problem}", member.display_name());
-        self.gaps.push(Gap { member: Some(member), text });
+        self.gaps.push(Gap { member: Some(member), list, text });
     }
 }
 
 /// Says why `member` has not listed its clients, as a sentence without its subject.
 fn why_missing(member: &Member) -> String {
     const NEEDS_RELEASE: &str = "runs oxetcd 0.1.0, which does not list its clients";
+    const IS_LATE: &str = "did not list its clients in time; run the command again";
+
+    // A slow report is left out of an inspection too. This metric is as old as the report.
+    let is_old = member
+        .metrics()
+        .is_some_and(|metrics| metrics.sum("oxetcd_client_rejections_total").is_none());
 
     match (&member.state, &member.activity) {
         (Err(reason), _) if member.needs_login => format!("has refused the request: {reason}"),
         (Err(reason), _) => format!("is unreachable: {reason}"),
         _ if member.is_namespaced => "is a proxy with a namespace; ask a member".into(),
-        _ if member.inspection.is_some() && member.is_direct() => NEEDS_RELEASE.into(),
-        _ if member.inspection.is_some() => format!("or the member that relays it {NEEDS_RELEASE}"),
+        _ if member.inspection.is_some() && is_old => NEEDS_RELEASE.into(),
+        _ if member.inspection.is_some() && member.is_direct() => IS_LATE.into(),
+        _ if member.inspection.is_some() => {
+            format!("{IS_LATE}, and check that the member that relays it is up to date")
+        }
         (_, Some(Err(reason))) => format!("lists its clients only for the root role ({reason})"),
         // Only an answer of Unimplemented leaves the limits unset.
         _ if member.limits.is_none() && !is_oxetcd(member) => {
@@ -178,7 +220,8 @@ fn why_missing(member: &Member) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::State;
+    use crate::doctor::{Scrape, State};
+    use crate::metrics::Metrics;
     use api::pb::oxetcdpb::Inspection;
 
     const DAY_S: i64 = 86_400;
@@ -202,10 +245,16 @@ mod tests {
         let unchecked = vec![ConnectionGroup { is_unchecked: true, ..ConnectionGroup::default() }];
         let omitted = ClientReport { omitted_connections: 7, ..complete() };
         let dropped = ClientReport { has_dropped_rejections: true, ..complete() };
+        let without_report = |page| Member {
+            scrape: Ok(Scrape { metrics: Metrics::parse(page), ..Scrape::default() }),
+            ..with_report(None)
+        };
 
         for (member, cause) in [
             (running(), "m1 runs Go etcd"),
-            (with_report(None), "m1 runs oxetcd 0.1.0"),
+            (without_report("oxetcd_scrubs_total 0"), "m1 runs oxetcd 0.1.0"),
+            (without_report("oxetcd_client_rejections_total{reason=\"login\"} 0"), "in time"),
+            (with_report(None), "in time"),
             (Member { direct_error: Some("refused".into()), ..with_report(None) }, "relays"),
             (Member { state: Err("refused".into()), ..running() }, "m1 is unreachable: refused"),
             (Member { activity: Some(Err("denied".into())), ..running() }, "root role"),
@@ -222,6 +271,26 @@ mod tests {
 
         let members = [with_report(Some(complete())), Member::default()];
         assert!(Clients::of(&members).gaps.is_empty());
+    }
+
+    #[test]
+    fn overflow_of_one_list_leaves_the_other_complete() {
+        let dropped = ClientReport { has_dropped_rejections: true, ..ClientReport::default() };
+        let omitted = ClientReport { omitted_connections: 7, ..ClientReport::default() };
+
+        for (report, connected, rejected) in [(dropped, true, false), (omitted, false, true)] {
+            let members = [with_report(Some(report))];
+            let clients = Clients::of(&members);
+
+            let json = clients.to_json();
+            assert_eq!(json["complete"], connected);
+            assert_eq!(json["rejectionsComplete"], rejected);
+
+            let table = crate::clients::table::render(&clients);
+            assert_eq!(table.contains("Connected to m1:"), connected, "{table}");
+            assert_eq!(table.contains("in the last hour:"), rejected, "{table}");
+            assert_eq!(table.contains("m1 has rejected more"), !rejected, "{table}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ mod json;
 mod merge;
 mod table;
 
-pub use merge::{Clients, Connected, Rejected, Validity};
+pub use merge::{Clients, Connected, List, Rejected, Validity};
 pub use table::{escaped, host_name};
 
 use crate::globals::Ctl;
@@ -37,13 +37,15 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let clients = Clients::of(&members);
 
     match ctl.display.format {
-        Format::Json => print(format!("{}\n", clients.to_json()))?,
+        Format::Json => print(format!("{}\n", json::for_terminal(&clients.to_json())))?,
         _ => print(table::render(&clients))?,
     }
 
-    if clients.gaps.is_empty() {
+    if clients.is_complete(List::Connected) {
         return Ok(());
     }
-    let gaps = clients.gaps.iter().map(|gap| format!("\n  {}", crate::text::masked(&gap.text)));
+    let gaps = clients
+        .gaps_in(List::Connected)
+        .map(|gap| format!("\n  {}", crate::text::masked(&gap.text)));
     Err(Exit::error(format!("the list is incomplete:{}", String::from_iter(gaps))))
 }

@@ -1,6 +1,6 @@
 //! Formats the clients for a terminal.
 
-use super::{Clients, Connected, Rejected};
+use super::{Clients, Connected, List, Rejected};
 use crate::text::{age, aligned, masked};
 use api::pb::oxetcdpb::ClientCertificate;
 use member::rejections::RETENTION_MS;
@@ -24,13 +24,17 @@ pub fn render(clients: &Clients<'_>) -> String {
 
     let names = Vec::from_iter(clients.reports.iter().map(|(member, _)| member.display_name()));
     let names = masked(&names.join(", "));
-    let scope = if clients.gaps.is_empty() { "" } else { " (incomplete)" };
+    let scope = |list| if clients.is_complete(list) { "" } else { " (incomplete)" };
 
-    let mut text = format!("Connected to {names}{scope}:\n");
+    let mut text = format!("Connected to {names}{}:\n", scope(List::Connected));
     text += &table(CONNECTED_HEADER, clients.connected.iter().map(connected));
-    text += &format!("\nRejected by {names} in the last hour{scope}:\n");
+    text += &format!("\nRejected by {names} in the last hour{}:\n", scope(List::Rejected));
     text += &table(REJECTED_HEADER, clients.rejected.iter().map(rejected));
 
+    // The command's error names the other gaps.
+    for gap in clients.gaps.iter().filter(|gap| gap.list == Some(List::Rejected)) {
+        text += &format!("{}.\n", masked(&gap.text));
+    }
     for (member, report) in &clients.reports {
         if report.rejections_window_ms < RETENTION_MS {
             let name = masked(&member.display_name());

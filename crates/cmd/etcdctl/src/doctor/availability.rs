@@ -34,7 +34,7 @@ pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String,
     } else if writers().all(|member| member.scrape.is_err()) {
         ("Clients can read; without /metrics, writes were not checked.".into(), Some(Warning))
     } else if failing.is_empty() {
-        with_working_members(findings)
+        with_working_members(diagnostics, findings)
     } else if diagnostics.current().all(Member::has_served_read) {
         // A member with a hung disk serves until it is too far ahead of that disk.
         (
@@ -47,11 +47,17 @@ pub fn availability(diagnostics: &Diagnostics, findings: &[Finding]) -> (String,
 }
 
 /// Returns the sentence for a cluster whose members all serve the clients that they admit.
-fn with_working_members(findings: &[Finding]) -> (String, Option<Severity>) {
+pub(super) fn with_working_members(
+    diagnostics: &Diagnostics,
+    findings: &[Finding],
+) -> (String, Option<Severity>) {
     let has_problem = |check| findings.iter().any(|f| f.check == check && f.severity <= Warning);
 
     if has_problem(clients::TRUST) {
         let text = "Connected clients can read and write, but some could not connect again.";
+        (text.into(), Some(Warning))
+    } else if clients::has_expired_certificate(diagnostics) {
+        let text = "Connected clients can read and write, but some have expired certificates.";
         (text.into(), Some(Warning))
     } else if has_problem(clients::REJECTED) {
         let text = "Accepted clients can read and write, but others have failed to connect.";

@@ -6,10 +6,10 @@
 use super::Severity::{Critical, Note, Warning};
 use super::diagnose::cluster_finding;
 use super::{Diagnostics, Finding, Member};
-use crate::clients::{Clients, Connected, Rejected, Validity, escaped, host_name};
+use crate::clients::{Clients, Connected, List, Rejected, Validity, escaped, host_name};
 use crate::text::age;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tls::RejectionKind;
 
 /// Time after its latest attempt for which a rejected client is reported, in milliseconds. A gRPC
 /// client that is still locked out tries again at least every 144 s.
@@ -32,12 +32,17 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     findings.extend(unchecked(&clients));
 }
 
+/// Returns whether a connected client has a certificate that has expired and was not short-lived.
+pub(super) fn has_expired_certificate(diagnostics: &Diagnostics) -> bool {
+    let clients = Clients::of(&diagnostics.members);
+    clients.connected.iter().any(|row| row.validity() == Some(Validity::Expired))
+}
+
 /// Reports the connections that would be refused for another reason than their own expiry.
 fn untrusted(clients: &Clients<'_>) -> Option<Finding> {
     let describe = |row: &Connected<'_>| {
         let cause = row.group.refusal.as_ref()?;
-        let has_expired = matches!(row.validity()?, Validity::Expired | Validity::Outlived);
-        (!has_expired).then(|| format!("{} ({})", holder(row), escaped(&cause.reason)))
+        row.is_untrusted().then(|| format!("{} ({})", holder(row), escaped(&cause.reason)))
     };
     let list = list(clients.connected.iter().filter_map(describe))?;
 
@@ -72,7 +77,8 @@ fn expiring(clients: &Clients<'_>) -> Option<Finding> {
 }
 
 fn outlived(clients: &Clients<'_>) -> Option<Finding> {
-    let rows = clients.connected.iter().filter(|row| row.validity() == Some(Validity::Outlived));
+    let trusted = clients.connected.iter().filter(|row| !row.is_untrusted());
+    let rows = trusted.filter(|row| row.validity() == Some(Validity::Outlived));
     let list = list(rows.map(holder))?;
 
     let problem = format!("these connections have outlived a short-lived certificate: {list}");
@@ -80,17 +86,24 @@ fn outlived(clients: &Clients<'_>) -> Option<Finding> {
     Some(cluster_finding(Note, "client-certificate", problem, remedy))
 }
 
-/// Reports the recent rejections. A scanner or a mistyped password causes only a note.
+/// Reports the recent rejections. A single attempt, such as a mistyped password, is only a note.
+///
+/// The reason does not show whether a client is locked out. For example, a Go client presents no
+/// certificate once the member has stopped naming its CA.
 fn rejected(clients: &Clients<'_>) -> Option<Finding> {
-    let is_about_certificate = |row: &&Rejected<'_>| {
-        let reason = row.rejection.cause.as_ref().map(|cause| cause.reason.as_str());
-        row.rejection.certificate.is_some() || reason == Some(RejectionKind::UntrustedServer.name())
-    };
+    let recent = || clients.rejected.iter().filter(|row| row.rejection.age_ms < RECENT_MS);
 
-    let recent = clients.rejected.iter().filter(|row| row.rejection.age_ms < RECENT_MS);
-    let (serious, others): (Vec<_>, Vec<_>) = recent.partition(is_about_certificate);
-    let severity = if serious.is_empty() { Note } else { Warning };
-    let list = list(serious.into_iter().chain(others).map(describe_rejection))?;
+    // A client's attempts may be spread over the members.
+    let mut attempts = BTreeMap::<String, u64>::new();
+    for row in recent() {
+        let sum = attempts.entry(describe_rejection(row)).or_default();
+        *sum = sum.saturating_add(row.rejection.attempts);
+    }
+
+    let (repeated, single): (Vec<_>, Vec<_>) =
+        recent().map(describe_rejection).partition(|client| attempts[client] > 1);
+    let severity = if repeated.is_empty() { Note } else { Warning };
+    let list = list(repeated.into_iter().chain(single))?;
 
     let window = age(Duration::from_millis(RECENT_MS));
     let problem = format!("these clients have failed to connect in the last {window}: {list}");
@@ -105,7 +118,9 @@ fn rejected(clients: &Clients<'_>) -> Option<Finding> {
 fn unchecked(clients: &Clients<'_>) -> Option<Finding> {
     let may_have_certificates = |member: &Member| member.is_running() && member.serves_tls();
 
-    let gaps = clients.gaps.iter().filter(|gap| gap.member.is_some_and(may_have_certificates));
+    let gaps = clients
+        .gaps_in(List::Connected)
+        .filter(|gap| gap.member.is_some_and(may_have_certificates));
     let gaps = Vec::from_iter(gaps.map(|gap| gap.text.as_str()));
     if gaps.is_empty() {
         return None;
@@ -147,7 +162,7 @@ fn describe_rejection(row: &Rejected<'_>) -> String {
 
 /// Joins the first distinct `clients`, and counts the others. Returns `None` if there are none.
 fn list(clients: impl Iterator<Item = String>) -> Option<String> {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     let mut named = Vec::from_iter(clients.filter(|client| seen.insert(client.clone())));
 
     if named.len() > NAMED_MAX {
@@ -159,6 +174,7 @@ fn list(clients: impl Iterator<Item = String>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::availability::with_working_members;
     use super::super::{Severity, State};
     use super::*;
     use api::pb::oxetcdpb::{
@@ -201,6 +217,8 @@ mod tests {
             ((-364, 1), "", Some((Warning, "client-certificate"))),
             ((-366, -1), "expired", Some((Warning, "client-certificate"))),
             ((-2, -1), "expired", Some((Note, "client-certificate"))),
+            ((-2, -1), "unknown_authority", Some((Critical, TRUST))),
+            ((-2, -1), "revoked", Some((Critical, TRUST))),
         ] {
             let certificate = Some(ClientCertificate {
                 not_before: days.0 * DAY_S,
@@ -216,21 +234,48 @@ mod tests {
     }
 
     #[test]
-    fn rejection_is_at_most_a_warning_and_only_while_it_is_recent() {
-        for (reason, has_certificate, age_ms, expected) in [
-            ("unknown_authority", true, 0, Some(Warning)),
-            ("untrusted_server", false, 0, Some(Warning)),
-            ("handshake", false, 0, Some(Note)),
-            ("login", false, 0, Some(Note)),
-            ("unknown_authority", true, RECENT_MS, None),
-        ] {
-            let certificate = has_certificate.then(ClientCertificate::default);
-            let rejection =
-                ClientRejection { certificate, cause: cause(reason), age_ms, ..Default::default() };
+    fn expired_certificate_changes_the_headline_unless_it_was_short_lived() {
+        for (days, is_healthy) in [((-366, -1), false), ((-364, 1), true), ((-2, -1), true)] {
+            let certificate = Some(ClientCertificate {
+                not_before: days.0 * DAY_S,
+                not_after: days.1 * DAY_S,
+                ..ClientCertificate::default()
+            });
+            let groups = vec![ConnectionGroup { certificate, ..Default::default() }];
+            let clients = Some(ClientReport { groups, ..ClientReport::default() });
+            let inspection = Some(Inspection { clients, ..Inspection::default() });
+            let members = vec![Member { inspection, ..Member::default() }];
 
-            let report = ClientReport { rejections: vec![rejection], ..ClientReport::default() };
-            let expected = Vec::from_iter(expected.map(|severity| (severity, REJECTED)));
-            assert_eq!(keys(report), expected, "{reason}");
+            let diagnostics = Diagnostics { members, ..Diagnostics::default() };
+            let (text, severity) = with_working_members(&diagnostics, &[]);
+            assert_eq!(text == "Clients can read and write.", is_healthy, "{days:?}");
+            assert_eq!(severity, (!is_healthy).then_some(Warning), "{days:?}");
+        }
+    }
+
+    #[test]
+    fn recent_rejection_is_a_warning_if_it_is_repeated_whatever_its_reason() {
+        for reason in ["unknown_authority", "no_certificate", "handshake", "login"] {
+            for (attempts_by_member, age_ms, expected) in [
+                (&[1][..], 0, Some(Note)),
+                (&[2], 0, Some(Warning)),
+                (&[1, 1], 0, Some(Warning)),
+                (&[u64::MAX, 1], 0, Some(Warning)),
+                (&[2], RECENT_MS, None),
+            ] {
+                let rejection = |&attempts| ClientRejection {
+                    certificate: (reason == "unknown_authority").then(ClientCertificate::default),
+                    cause: cause(reason),
+                    attempts,
+                    age_ms,
+                    ..ClientRejection::default()
+                };
+                let rejections = attempts_by_member.iter().map(rejection).collect();
+
+                let report = ClientReport { rejections, ..ClientReport::default() };
+                let expected = Vec::from_iter(expected.map(|severity| (severity, REJECTED)));
+                assert_eq!(keys(report), expected, "{reason} {attempts_by_member:?}");
+            }
         }
     }
 
@@ -253,6 +298,6 @@ mod tests {
     #[test]
     fn member_that_lists_no_clients_is_reported_if_it_uses_tls() {
         assert!(findings("http://a:1", None).is_empty());
-        assert!(findings("https://a:1", None)[0].problem.contains("runs oxetcd 0.1.0"));
+        assert!(findings("https://a:1", None)[0].problem.contains("did not list its clients"));
     }
 }
