@@ -9,6 +9,9 @@
 //! for pages that are never reused. After the first rotation, [`Cache::offer`] therefore admits
 //! only a sample of their leaf pages. Hot pages are offered repeatedly and are eventually admitted.
 //! The others are read into recently freed memory that is still in the CPU cache.
+//!
+//! A list adds its leaf pages only to a nearly empty cache, so that a small database is read from
+//! the file once.
 
 use crate::page::Page;
 use crate::sync::{Mutex, MutexGuard};
@@ -69,6 +72,11 @@ impl ShardedCache {
     /// See [`Cache::offer`].
     pub fn offer(&self, page: Arc<Page>) {
         self.destination(&page).offer(page);
+    }
+
+    /// See [`Cache::insert_if_unused`].
+    pub fn insert_if_unused(&self, page: &Arc<Page>) {
+        self.destination(page).insert_if_unused(page);
     }
 
     /// See [`Cache::invalidate`].
@@ -202,6 +210,14 @@ impl Cache {
         }
     }
 
+    /// Like [`Cache::insert`], but only while less than a quarter of the cache is used. The page
+    /// displaces no other, and point reads still have space before the first rotation.
+    pub fn insert_if_unused(&mut self, page: &Arc<Page>) {
+        if self.old.is_empty() && self.young_bytes + page.len() <= self.budget / 4 {
+            self.insert(page.clone());
+        }
+    }
+
     /// Removes a page from the cache, because its contents are about to change.
     pub fn invalidate(&mut self, id: u64) {
         self.last_rejected.take_if(|page| page.id == id);
@@ -313,6 +329,18 @@ mod tests {
             count_misses(&mut cache, 0..48) <= 1,
             "all but one hot page must survive cold reads of twice the cache size"
         );
+    }
+
+    #[test]
+    fn scan_uses_free_space_and_displaces_nothing() {
+        let mut cache = Cache::new(200 * SIZE);
+        count_misses(&mut cache, 0..40);
+
+        for id in 1000..2000 {
+            cache.insert_if_unused(&leaf(id, SIZE));
+        }
+        assert_eq!([0..40, 1000..1010].map(|ids| count_misses(&mut cache, ids)), [0, 0]);
+        assert!(cache.find(1010).is_none());
     }
 
     #[test]

@@ -500,6 +500,20 @@ impl Inner {
         self.read_for_scan(id, hwm, &|bytes, offset, len| self.append_from_file(bytes, offset, len))
     }
 
+    /// Like `page_for_scan`, but keeps a leaf page if the cache has unused space.
+    pub fn page_for_list(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
+        if let Some(page) = self.cached(id) {
+            return Ok(page);
+        }
+
+        let page = self.read(id, hwm)?;
+        match page.is_leaf() {
+            true => self.cache.insert_if_unused(&page),
+            false => self.add_to_cache(&page),
+        }
+        Ok(page)
+    }
+
     /// Like `page_for_scan`, for a page that is not cached and whose bytes come from `read`.
     pub fn read_for_scan(&self, id: u64, hwm: u64, read: ReadAt<'_>) -> Result<Arc<Page>, Error> {
         let page = Arc::new(Page::parse(id, self.read_extent(id, hwm, read)?)?);

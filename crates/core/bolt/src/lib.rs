@@ -46,7 +46,7 @@ pub use read_ahead::READ_AHEAD_KEYS;
 pub use reclaim::ReclaimCursor;
 pub use snapshot::DbSnapshot;
 pub use tx::{Copier, CopyCursor, WriteTx};
-pub use view::{Range, ScanReader, View};
+pub use view::{Element, Range, ScanReader, View};
 
 /// Callback that background work invokes after each small step, with the number of bytes processed.
 /// It may block to yield to foreground requests.

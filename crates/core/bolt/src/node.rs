@@ -7,6 +7,10 @@ use crate::view::DEPTH_MAX;
 use crate::{Error, YieldHook};
 use bytes::Bytes;
 
+/// Number of overflow pages from which a leaf takes no more keys at its end. The unused part of its
+/// last page is then at most a ninth of it.
+const LARGE_LEAF_OVERFLOW: u32 = 8;
+
 /// Target fill level of the pages produced by a split.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fill {
@@ -131,7 +135,7 @@ impl Node {
                 }
 
                 Kind::Branch(children) => {
-                    let index = child_index(children, &item.key);
+                    let index = child_for_put(children, pages, &item.key)?;
                     let (child_key, child) = &mut children[index];
 
                     // A child's key must remain a lower bound of its subtree.
@@ -351,30 +355,29 @@ impl Node {
         let is_inline = page_size == 1;
 
         let start = buffer.len();
-        buffer.resize(start + pages * page_size, 0);
-        let out = &mut buffer[start..];
+        let mut data = HEADER + self.len() * ELEMENT;
+        buffer.reserve(pages * page_size);
+        buffer.resize(start + data, 0);
 
         let overflow = if is_inline { 0 } else { (pages - 1) as u32 };
         let count = u16::try_from(self.len()).ok().filter(|c| *c < u16::MAX);
         let count = count
             .ok_or(Error::Misuse("a B+tree node has more elements than a page header can count"))?;
         let flags = if matches!(self.kind, Kind::Leaf(_)) { LEAF } else { BRANCH };
-        page::put_header(out, id, flags, count, overflow);
+        page::put_header(&mut buffer[start..], id, flags, count, overflow);
 
         // The element headers come first, followed by the keys and values that they point to.
-        let mut data = HEADER + self.len() * ELEMENT;
         match &self.kind {
             Kind::Leaf(items) => {
                 for (i, item) in items.iter().enumerate() {
                     let element = HEADER + i * ELEMENT;
                     let pos = (data - element) as u32;
                     let words = [item.flags, pos, item.key.len() as u32, item.value.len() as u32];
-                    put_words(out, element, words);
+                    put_words(buffer, start + element, words);
 
-                    out[data..data + item.key.len()].copy_from_slice(&item.key);
-                    data += item.key.len();
-                    out[data..data + item.value.len()].copy_from_slice(&item.value);
-                    data += item.value.len();
+                    buffer.extend_from_slice(&item.key);
+                    buffer.extend_from_slice(&item.value);
+                    data += item.key.len() + item.value.len();
                 }
             }
 
@@ -389,14 +392,15 @@ impl Node {
                     let element = HEADER + i * ELEMENT;
                     let pos = (data - element) as u32;
                     let words = [pos, key.len() as u32, *child as u32, (*child >> 32) as u32];
-                    put_words(out, element, words);
+                    put_words(buffer, start + element, words);
 
-                    out[data..data + key.len()].copy_from_slice(key);
+                    buffer.extend_from_slice(key);
                     data += key.len();
                 }
             }
         }
 
+        buffer.resize(start + pages * page_size, 0);
         Ok(())
     }
 }
@@ -465,6 +469,31 @@ fn put_words(out: &mut [u8], at: usize, words: [u32; 4]) {
 
 pub(crate) fn child_index(children: &[(Bytes, Child)], key: &[u8]) -> usize {
     children.partition_point(|(k, _)| k.as_ref() <= key).saturating_sub(1)
+}
+
+/// Returns the index of the child into which `key` is put, which it decodes or creates.
+///
+/// A key that would be appended to a large leaf starts a new one. Each commit would otherwise write
+/// the last few large values of the previous commit again.
+fn child_for_put(
+    children: &mut Vec<(Bytes, Child)>,
+    pages: &mut TxPages,
+    key: &Bytes,
+) -> Result<usize, Error> {
+    let index = child_index(children, key);
+    let (_, child) = &mut children[index];
+    let Child::Page(id) = child else { return Ok(index) };
+
+    let page = pages.read(*id)?;
+    let is_large_leaf = page.is_leaf() && page.overflow >= LARGE_LEAF_OVERFLOW;
+    if is_large_leaf && page.count() > 0 && page.count_below(key) == page.count() {
+        children.insert(index + 1, (key.clone(), Child::Node(Box::new(Node::empty()))));
+        return Ok(index + 1);
+    }
+
+    pages.free(&page);
+    *child = Child::Node(Box::new(Node::decode(&page)));
+    Ok(index)
 }
 
 /// Returns the child as a mutable node. If it must be decoded, its page is freed, because the

@@ -28,6 +28,9 @@ pub(crate) const LEAF: u16 = 0x02;
 pub(crate) const META: u16 = 0x04;
 pub(crate) const FREELIST: u16 = 0x10;
 
+/// Number of elements up to which a leaf has far fewer keys than cache lines.
+const SPARSE_LEAF_ELEMENTS: usize = 32;
+
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
@@ -197,13 +200,20 @@ fn extent(b: &[u8], leaf: bool, i: usize) -> (usize, usize, usize) {
     }
 }
 
-/// Compares keys lexicographically. Avoids calling `memcmp` when the first eight bytes differ, as
-/// they usually do for revision keys.
-fn compare(a: &[u8], b: &[u8]) -> Ordering {
-    match a.first_chunk().zip(b.first_chunk()) {
-        Some((x, y)) if x != y => u64::from_be_bytes(*x).cmp(&u64::from_be_bytes(*y)),
-        _ => a.cmp(b),
+/// Compares keys lexicographically, eight bytes at a time. Revision keys are too short to repay a
+/// call of `memcmp`.
+#[inline]
+fn compare(mut a: &[u8], mut b: &[u8]) -> Ordering {
+    while let (Some((x, a_rest)), Some((y, b_rest))) =
+        (a.split_first_chunk(), b.split_first_chunk())
+    {
+        if x != y {
+            return u64::from_be_bytes(*x).cmp(&u64::from_be_bytes(*y));
+        }
+        a = a_rest;
+        b = b_rest;
     }
+    a.iter().cmp(b)
 }
 
 /// Rejects an overflow count that is larger than the elements require. `b` needs to contain only
@@ -286,6 +296,7 @@ impl Page {
         &self.bytes
     }
 
+    #[inline(always)]
     pub fn key_slice(&self, i: usize) -> &[u8] {
         let (start, klen, _) = self.extent(i);
         &self.bytes[start..start + klen]
@@ -294,6 +305,11 @@ impl Page {
     pub fn key(&self, i: usize) -> Bytes {
         let (start, klen, _) = self.extent(i);
         self.bytes.slice(start..start + klen)
+    }
+
+    pub fn value_slice(&self, i: usize) -> &[u8] {
+        let (start, klen, vlen) = self.extent(i);
+        &self.bytes[start + klen..][..vlen]
     }
 
     pub fn value(&self, i: usize) -> Bytes {
@@ -313,7 +329,14 @@ impl Page {
 
     /// Prepares a search of a page that has not been read recently.
     pub fn preload(&self) {
-        crate::preload(&self.bytes);
+        if !self.leaf || self.count > SPARSE_LEAF_ELEMENTS {
+            return crate::preload(&self.bytes);
+        }
+
+        // Most of such a leaf is values that the search does not read.
+        for i in 0..self.count {
+            std::hint::black_box(self.key_slice(i).first().copied());
+        }
     }
 
     /// Returns `Ok` with the index of the key, or `Err` with its insertion position.
@@ -385,6 +408,23 @@ mod tests {
 
             put_header(&mut page, 7, LEAF, 1, pages);
             assert!(check_overflow(7, &page[..SIZE], SIZE).is_err(), "{value}");
+        }
+    }
+
+    #[test]
+    fn keys_compare_as_slices_do() {
+        let mut keys = vec![Vec::new()];
+        for len in [1, 7, 8, 9, 16, 17, 18] {
+            for at in 0..len {
+                let mut key = vec![1; len];
+                keys.push(key.clone());
+                key[at] = 200;
+                keys.push(key);
+            }
+        }
+
+        for a in &keys {
+            assert!(keys.iter().all(|b| compare(a, b) == a.cmp(b)), "{a:?}");
         }
     }
 

@@ -24,24 +24,25 @@ const PAGE_BYTES_MAX: u64 = 64 << 10;
 /// A page, and the keys that belong to it or to its descendants.
 struct Subtree<'a> {
     id: u64,
-    keys: &'a [Vec<u8>],
+    keys: &'a [&'a [u8]],
 }
 
 impl View {
     /// Loads the pages of the ascending `keys` into the kernel's cache, unless a sample of them is
     /// in memory. Blocks for about two disk reads for each level of the tree.
-    pub fn read_ahead(&self, bucket: &[u8], keys: &[Vec<u8>]) {
+    pub fn read_ahead(&self, bucket: &[u8], keys: &[impl AsRef<[u8]>]) {
         if keys.len() < KEYS_MIN {
             return;
         }
         let Ok(Some(&Root::Page(root))) = self.bucket(bucket) else { return };
 
         let mut sample = keys.iter().step_by(PROBE_INTERVAL);
-        if sample.all(|key| self.is_in_memory(root, key).unwrap_or(true)) {
+        if sample.all(|key| self.is_in_memory(root, key.as_ref()).unwrap_or(true)) {
             return;
         }
 
-        let mut level = vec![Subtree { id: root, keys }];
+        let keys = Vec::from_iter(keys.iter().map(AsRef::as_ref));
+        let mut level = vec![Subtree { id: root, keys: &keys }];
         for _ in 0..DEPTH_MAX {
             match self.read_level(&level) {
                 Ok(children) if !children.is_empty() => level = children,
@@ -150,9 +151,9 @@ impl View {
 }
 
 /// Divides `keys` among the children of `branch`.
-fn divide<'a>(branch: &Page, keys: &'a [Vec<u8>]) -> Vec<Subtree<'a>> {
+fn divide<'a>(branch: &Page, keys: &'a [&'a [u8]]) -> Vec<Subtree<'a>> {
     let child_of = |key: &[u8]| branch.child(branch.child_index(key));
 
     let groups = keys.chunk_by(|left, right| child_of(left) == child_of(right));
-    groups.map(|keys| Subtree { id: child_of(&keys[0]), keys }).collect()
+    groups.map(|keys| Subtree { id: child_of(keys[0]), keys }).collect()
 }

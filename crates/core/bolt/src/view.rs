@@ -220,8 +220,8 @@ impl View {
         Ok(found.map(|(value, _)| value))
     }
 
-    /// Returns a reader for one-time lookups of many nearby keys in a bucket. Unlike [`View::get`],
-    /// it does not cache leaf pages.
+    /// Returns a reader for lookups of many nearby keys in a bucket. Unlike [`View::get`], it
+    /// displaces no cached page with a leaf page.
     pub fn scan_reader(&self, bucket: &[u8]) -> Result<ScanReader<'_>, Error> {
         Ok(ScanReader { view: self, root: self.bucket(bucket)?, leaf: None, parent: None })
     }
@@ -319,8 +319,7 @@ impl View {
     }
 }
 
-/// Looks up keys in a bucket without adding leaf pages to the cache. Created by
-/// `View::scan_reader`.
+/// Looks up keys in a bucket without displacing cached pages. Created by `View::scan_reader`.
 #[derive(Debug)]
 pub struct ScanReader<'a> {
     view: &'a View,
@@ -350,7 +349,8 @@ impl ScanReader<'_> {
                 return Ok(found);
             }
 
-            let child = self.view.page_for_scan(page.child(page.child_index(key)))?;
+            let child = page.child(page.child_index(key));
+            let child = self.view.db().page_for_list(child, self.view.0.meta.hwm)?;
             self.parent = Some(std::mem::replace(&mut page, child));
         }
         Err(Error::too_deep(page.id))
@@ -367,6 +367,28 @@ pub struct Range {
     stack: Vec<(Arc<Page>, usize)>,
     pages: PageScan,
     failed: bool,
+}
+
+/// A pair that borrows from the page of a [`Range`].
+#[derive(Clone, Copy, Debug)]
+pub struct Element<'a> {
+    page: &'a Page,
+    index: usize,
+}
+
+impl<'a> Element<'a> {
+    pub fn key(self) -> &'a [u8] {
+        self.page.key_slice(self.index)
+    }
+
+    pub fn value(self) -> &'a [u8] {
+        self.page.value_slice(self.index)
+    }
+
+    /// Returns the value as a slice that keeps its page in memory.
+    pub fn shared_value(self) -> Bytes {
+        self.page.value(self.index)
+    }
 }
 
 fn owned_bound(bound: Bound<&[u8]>) -> Bound<Vec<u8>> {
@@ -388,12 +410,19 @@ impl Range {
 
     /// Returns the next key, value and element flags.
     pub(crate) fn advance(&mut self) -> Result<Option<(Bytes, Bytes, u32)>, Error> {
+        let Some(Element { page, index }) = self.next_element()? else { return Ok(None) };
+        Ok(Some((page.key(index), page.value(index), page.flags(index))))
+    }
+
+    /// Returns the next pair without taking a reference to its page, which costs more than the rest
+    /// of a step. Must not be called again after an error.
+    pub fn next_element(&mut self) -> Result<Option<Element<'_>>, Error> {
         if let Some(root) = self.root.take() {
             let page = self.view.load(&root)?;
             self.descend(page, true)?;
         }
 
-        loop {
+        let index = loop {
             let Some((page, next)) = self.stack.last_mut() else { return Ok(None) };
             if *next >= page.count() {
                 self.stack.pop();
@@ -418,9 +447,10 @@ impl Range {
                 self.stack.clear();
                 return Ok(None);
             }
+            break index;
+        };
 
-            return Ok(Some((page.key(index), page.value(index), page.flags(index))));
-        }
+        Ok(self.stack.last().map(|(page, _)| Element { page, index }))
     }
 
     /// Pushes the path to the first pair under `page` onto the stack. The start bound applies only

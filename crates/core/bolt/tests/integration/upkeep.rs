@@ -83,6 +83,30 @@ fn assert_compact(disk: &SimDisk, db: &Db) {
 }
 
 #[test]
+fn append_does_not_write_earlier_large_values_again() {
+    const VALUE_PAGES: u64 = 40;
+    let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
+    let db = open(&disk).unwrap();
+    put_all(&db, 1);
+
+    for n in KEYS..KEYS + 10 {
+        let mut tx = db.begin().unwrap();
+        let value = vec![n as u8; VALUE_PAGES as usize * 1024];
+        tx.put(BUCKETS[0], key(n), value.into(), Fill::Append).unwrap();
+
+        let check = |commit: &bolt::Allocation| {
+            let pages: u64 = commit.allocated.iter().map(|(_, len)| len).sum();
+            assert!(pages < 2 * VALUE_PAGES, "key {n} took {pages} pages");
+        };
+        tx.commit_observed(&|_| (), Some(&check)).unwrap();
+    }
+
+    db.check().unwrap();
+    let keys = contents(&db.view()).unwrap().remove(0).into_iter().map(|(key, _)| key);
+    assert!(keys.eq((0..KEYS + 10).map(key)));
+}
+
+#[test]
 fn reclaim_shrinks_the_file_on_a_full_disk() {
     let (disk, db) = sparse_db(1);
     let before = contents(&db.view()).unwrap();
