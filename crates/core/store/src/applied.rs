@@ -90,8 +90,6 @@ pub struct Applied {
     pub(crate) keys: KeyIndex,
     pub(crate) backend: Backend,
     pub(crate) leases: Tree<Vec<LeaseId>, Lease>,
-    /// Maps each key that has a lease to the lease ID. See `attached.rs`.
-    pub(crate) attached: Tree<Strings, LeaseId>,
     pub(crate) auth: crate::auth::Auth,
     /// The active alarms, each with whether an oxetcd member has raised it for lack of space.
     pub(crate) alarms: Arc<BTreeMap<(MemberId, i32), bool>>,
@@ -390,8 +388,22 @@ impl Applied {
 }
 
 pub(crate) fn decode_kv(bytes: &Bytes) -> Result<KeyValue, Error> {
-    KeyValue::decode(bytes.clone())
-        .map_err(|e| Error::Fatal(format!("cannot decode a value in the key bucket: {e}")))
+    KeyValue::decode(bytes.clone()).map_err(undecodable)
+}
+
+/// Returns the key of an encoded `KeyValue`, without copying its value.
+pub(crate) fn decode_key(bytes: &[u8]) -> Result<Vec<u8>, Error> {
+    #[derive(prost::Message)]
+    struct KeyOnly {
+        #[prost(bytes = "vec", tag = "1")]
+        key: Vec<u8>,
+    }
+
+    Ok(KeyOnly::decode(bytes).map_err(undecodable)?.key)
+}
+
+fn undecodable(error: prost::DecodeError) -> Error {
+    Error::Fatal(format!("cannot decode a value in the key bucket: {error}"))
 }
 
 pub(crate) fn load<R: RecordReader>(records: &R, item: &Item) -> Result<KeyValue, R::Error> {

@@ -1138,7 +1138,8 @@ impl WriteTxn<'_> {
         };
 
         // The index fills in `create_revision` and `version`, so it must be updated first.
-        let replaced = self.store.state.keys.put(key, rev, &mut kv);
+        let attached_to = self.store.attachable(LeaseId(lease));
+        let replaced = self.store.state.keys.put(key, rev, attached_to, &mut kv);
         self.store.retire_value(replaced);
         if kv.version == 1 {
             self.store.live_keys.add(key);
@@ -1146,7 +1147,7 @@ impl WriteTxn<'_> {
 
         let kv = Arc::new(kv);
         self.store.set_record(Record::put(rev, kv.clone(), value_crc));
-        self.store.attach(key, LeaseId(lease));
+        self.store.move_key(key, replaced.lease, attached_to);
 
         let is_created = kv.create_revision == kv.mod_revision;
         let prev = if is_created { Prev::None } else { prev_of(replaced) };
@@ -1188,7 +1189,7 @@ impl WriteTxn<'_> {
         self.store.retire_value(replaced);
         self.store.live_keys.remove(&key);
         if !failpoint::mutant!("leaseNotDetached") {
-            self.store.detach(&key);
+            self.store.move_key(&key, replaced.lease, LeaseId::NONE);
         }
         if let Some(previous) = previous {
             previous.add(replaced.current, &mut self.response_size);

@@ -1,57 +1,78 @@
-//! In-memory map from key to lease, like `itemMap` in Go etcd's lessor. Every put, delete and
-//! keys-only read needs the key's current lease, and reading it from the value could require disk
-//! I/O.
+//! Keeps each lease's set of keys in step with the key index, which has the lease of each key.
 //!
-//! Invariant: `attached` maps a key to a lease if and only if the key is in that lease's key set.
-//! Keys without a lease use no memory here.
+//! Invariant: the index names a lease for a key if and only if the key is in that lease's set.
 
 use crate::applied::Attached;
 use crate::store::Store;
-use crate::tree::Weighted;
+use crate::tree::{Builder, Strings};
 use crate::verify::violation;
 use api::LeaseId;
-
-impl Weighted for LeaseId {}
+use std::collections::BTreeMap;
 
 impl Store {
-    /// Attaches the key to `lease`, detaching it from any other. If `lease` is 0 or unknown, the
-    /// key is only detached.
-    pub(crate) fn attach(&mut self, key: &[u8], lease: LeaseId) {
-        if lease == LeaseId::NONE || self.state.leases.get(&lease).is_none() {
-            return self.detach(key);
-        }
+    /// Returns the lease to which a record with the lease `id` attaches its key. That is none if
+    /// the lease does not exist.
+    pub(crate) fn attachable(&self, id: LeaseId) -> LeaseId {
+        let exists = id != LeaseId::NONE && self.state.leases.get(&id).is_some();
+        if exists { id } else { LeaseId::NONE }
+    }
 
-        let attached = &mut self.state.attached;
-        if attached.get(key) == Some(&lease) {
+    /// Moves `key` from the set of one lease to that of another. Either may be none.
+    pub(crate) fn move_key(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
+        if from == to {
             return;
         }
 
-        match attached.insert(key, lease) {
-            Some(before) => self.with_lease(before, |l| _ = l.keys.remove(key)),
-            None => self.state.memory_counts.attached_key_bytes += key.len(),
-        }
-        self.with_lease(lease, |l| _ = l.keys.insert(key, Attached));
-    }
-
-    /// Detaches the key from its lease, if it has one.
-    pub(crate) fn detach(&mut self, key: &[u8]) {
-        if let Some(lease) = self.state.attached.remove(key) {
+        if from != LeaseId::NONE {
+            self.with_lease(from, |lease| _ = lease.keys.remove(key));
+            self.state.memory_counts.attached_keys -= 1;
             self.state.memory_counts.attached_key_bytes -= key.len();
-            self.with_lease(lease, |l| {
-                l.keys.remove(key);
-            });
+        }
+        if to != LeaseId::NONE {
+            self.with_lease(to, |lease| _ = lease.keys.insert(key, Attached));
+            self.state.memory_counts.attached_keys += 1;
+            self.state.memory_counts.attached_key_bytes += key.len();
         }
     }
 
-    /// Checks that the key-to-lease map agrees with the leases' key sets.
+    /// Fills the empty sets of the leases from the key index, and detaches the keys whose lease no
+    /// longer exists.
+    pub(crate) fn restore_attached(&mut self) {
+        let mut sets = BTreeMap::<LeaseId, Builder<Strings, Attached>>::new();
+        let mut orphans = Vec::new();
+
+        for (key, history) in self.state.keys.iter_from(&[]) {
+            if history.lease == LeaseId::NONE {
+                continue;
+            }
+            if self.attachable(history.lease) == LeaseId::NONE {
+                orphans.push(key.to_vec());
+                continue;
+            }
+
+            sets.entry(history.lease).or_default().push(key, Attached);
+            self.state.memory_counts.attached_keys += 1;
+            self.state.memory_counts.attached_key_bytes += key.len();
+        }
+
+        for (id, keys) in sets {
+            self.with_lease(id, |lease| lease.keys = keys.finish());
+        }
+        for key in orphans {
+            self.state.keys.clear_lease(&key);
+        }
+    }
+
+    /// Checks that the leases in the key index agree with the leases' key sets.
     pub(crate) fn verify_attached(&self) -> Result<(), crate::Error> {
         let leases = self.state.leases.iter();
         let held = leases.flat_map(|(id, lease)| lease.keys.iter().map(|(key, _)| (key, *id)));
         let mut held: Vec<(&[u8], LeaseId)> = held.collect();
         held.sort_unstable();
 
-        if !self.state.attached.iter().map(|(key, id)| (key, *id)).eq(held) {
-            return violation("the key-to-lease map does not match the leases' key sets".into());
+        let indexed = self.state.keys.iter_from(&[]).map(|(key, history)| (key, history.lease));
+        if !indexed.filter(|(_, lease)| *lease != LeaseId::NONE).eq(held) {
+            return violation("the key index does not match the leases' key sets".into());
         }
         Ok(())
     }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{self, WireType};
 use std::cell::Cell;
+use std::iter::Chain;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -336,8 +337,7 @@ impl RecordReader for InlineReader<'_> {
     }
 }
 
-/// A reader for one-time reads of many records in ascending revision order. It does not cache leaf
-/// pages.
+/// A reader for many records in ascending revision order. It displaces no cached pages.
 pub struct ScanReader<'a> {
     backend: &'a Backend,
     stored: bolt::ScanReader<'a>,
@@ -375,7 +375,7 @@ impl Backend {
     /// to be read.
     pub fn read_ahead(&self, revs: impl ExactSizeIterator<Item = Rev>) {
         if revs.len() > 1 {
-            let keys: Vec<_> = revs.map(|rev| revision_key(rev, false)).collect();
+            let keys: Vec<_> = revs.map(put_key).collect();
             self.view.read_ahead(schema::KEY.as_bytes(), &keys);
         }
     }
@@ -416,22 +416,15 @@ impl Backend {
         Ok(pairs.into_iter().collect())
     }
 
-    /// Iterates over the revisions from `from` onward in ascending order, merging all layers.
+    /// Iterates over the revisions from `from` onward in ascending order, in all layers.
     pub fn revisions(&self, from: Rev) -> Result<Revisions<'_>, Error> {
         let start = revision_key(from, false);
         let stored =
             self.view.range(schema::KEY.as_bytes(), Bound::Included(&start), Bound::Unbounded)?;
 
-        let mut merged = Revisions {
-            stored,
-            layers: [self.active.revs.range_from(&from), self.frozen.revs.range_from(&from)],
-            next_stored: None,
-            next: [None, None],
-        };
-
-        merged.pull_stored()?;
-        merged.next = [merged.layers[ACTIVE].next(), merged.layers[FROZEN].next()];
-        Ok(merged)
+        let unflushed =
+            self.frozen.revs.range_from(&from).chain(self.active.revs.range_from(&from));
+        Ok(Revisions { stored, unflushed, encoded: Vec::new(), last: None })
     }
 }
 
@@ -450,62 +443,67 @@ pub fn revision_of(key: &[u8]) -> Result<(Rev, bool), Error> {
 
 type LayerIter<'a> = crate::tree::Iter<'a, Vec<Rev>, Record>;
 
-/// Index of the active layer in [`Revisions::layers`].
-const ACTIVE: usize = 0;
-/// Index of the frozen layer in [`Revisions::layers`].
-const FROZEN: usize = 1;
+/// A revision of the `key` bucket, whether it is a tombstone, and its value.
+type Entry<V> = (Rev, bool, V);
 
-/// A cursor that yields `(revision, is_tombstone, value)` in ascending revision order.
+/// A cursor that yields the records in ascending revision order.
+///
+/// The layers do not overlap, because a flush never rewrites a revision, and the view changes only
+/// when the frozen layer is dropped.
 pub struct Revisions<'a> {
     stored: bolt::Range,
-    /// The unflushed changes, at the indexes [`ACTIVE`] and [`FROZEN`].
-    layers: [LayerIter<'a>; 2],
-    next_stored: Option<(Rev, bool, Bytes)>,
-    /// The next record of each of `layers`.
-    next: [Option<(&'a Rev, &'a Record)>; 2],
+    unflushed: Chain<LayerIter<'a>, LayerIter<'a>>,
+    /// The unflushed record that [`Revisions::next_borrowed`] has returned last.
+    encoded: Vec<u8>,
+    /// The revision that was returned last.
+    last: Option<Rev>,
+}
+
+/// Returns the next record of the layers, which must follow the revision `last`.
+fn next_unflushed<'a>(
+    layers: &mut impl Iterator<Item = (&'a Rev, &'a Record)>,
+    last: &mut Option<Rev>,
+) -> Option<&'a Record> {
+    let (&rev, record) = layers.next()?;
+    assert!(*last < Some(rev), "the unflushed {rev:?} does not follow {last:?}");
+
+    *last = Some(rev);
+    Some(record)
 }
 
 impl Revisions<'_> {
-    fn pull_stored(&mut self) -> Result<(), Error> {
-        self.next_stored = match self.stored.next() {
-            None => None,
-            Some(pair) => {
-                let (key, value) = pair?;
-                let (rev, tombstone) = revision_of(&key)?;
-                Some((rev, tombstone, value))
-            }
-        };
-        Ok(())
-    }
-
     /// Returns the size and checksum of the next record, or `None` at the end.
     pub fn next_info(&mut self) -> Result<Option<RecordInfo>, Error> {
-        Ok(self.advance()?.map(|(rev, tombstone, value)| RecordInfo::of(rev, tombstone, &value)))
+        let next = self.next_borrowed()?;
+        Ok(next.map(|(rev, tombstone, value)| RecordInfo::of(rev, tombstone, value)))
     }
 
     /// Returns the next revision, or `None` at the end.
-    pub fn advance(&mut self) -> Result<Option<(Rev, bool, Bytes)>, Error> {
-        // Find the lowest revision that any source has next.
-        let stored_rev = self.next_stored.as_ref().map(|(rev, ..)| *rev);
-        let layer_revs = self.next.iter().flatten().map(|(rev, _)| **rev);
-        let Some(rev) = layer_revs.chain(stored_rev).min() else { return Ok(None) };
-
-        // Advance every source that is at `rev`, oldest first, so that the newest one wins.
-        let mut found = None;
-        if stored_rev == Some(rev) {
-            found = self.next_stored.take();
-            self.pull_stored()?;
-        }
-        for layer in [FROZEN, ACTIVE] {
-            if let Some((layer_rev, record)) = self.next[layer]
-                && *layer_rev == rev
-            {
-                found = Some((rev, record.info.tombstone, record.encode()));
-                self.next[layer] = self.layers[layer].next();
-            }
+    pub fn advance(&mut self) -> Result<Option<Entry<Bytes>>, Error> {
+        if let Some(stored) = self.stored.next_element()? {
+            let (rev, tombstone) = revision_of(stored.key())?;
+            self.last = Some(rev);
+            return Ok(Some((rev, tombstone, stored.shared_value())));
         }
 
-        Ok(found)
+        let next = next_unflushed(&mut self.unflushed, &mut self.last);
+        Ok(next.map(|record| (record.info.rev, record.info.tombstone, record.encode())))
+    }
+
+    /// Like [`Revisions::advance`], for a caller that does not keep the value.
+    pub fn next_borrowed(&mut self) -> Result<Option<Entry<&[u8]>>, Error> {
+        if let Some(stored) = self.stored.next_element()? {
+            let (rev, tombstone) = revision_of(stored.key())?;
+            self.last = Some(rev);
+            return Ok(Some((rev, tombstone, stored.value())));
+        }
+
+        let Some(record) = next_unflushed(&mut self.unflushed, &mut self.last) else {
+            return Ok(None);
+        };
+        self.encoded.clear();
+        record.encode_into(&mut self.encoded);
+        Ok(Some((record.info.rev, record.info.tombstone, &self.encoded)))
     }
 }
 

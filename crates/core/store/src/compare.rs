@@ -40,8 +40,8 @@ pub(crate) fn compare_all<R: RecordReader>(
     Ok(true)
 }
 
-/// Returns whether a compare must read records. All targets but the value and the lease are in the
-/// key index.
+/// Returns whether a compare must read records. The key index has no values, and omits a lease that
+/// no longer exists.
 pub(crate) fn needs_record(compare: &pb::Compare) -> bool {
     use pb::compare::CompareTarget::{Lease, Value};
     compare.target == Value as i32 || compare.target == Lease as i32

@@ -7,6 +7,7 @@
 
 use crate::applied::{decode_kv, missing_revision};
 use crate::index::{Item, Rev, Span};
+use crate::key_history::KeyHistory;
 use crate::range::{limit, metadata, passes_filters};
 use crate::{Applied, CancelCheck, Error, StatePin, YieldHook};
 use api::Revision;
@@ -115,7 +116,7 @@ fn copy_records(
     out: &mut [u8],
     cancel_check: CancelCheck<'_>,
 ) -> Result<(), Error> {
-    records.sort_unstable();
+    records.sort_unstable_by_key(|(rev, ..)| *rev);
 
     let mut reader = applied.backend.scan_reader()?;
     for (position, &(rev, size, offset)) in records.iter().enumerate() {
@@ -232,23 +233,20 @@ impl Applied {
     ) -> Result<Measurement, Error> {
         let mut pairs = 0;
         let mut bytes = 0;
-        for (key, item) in self.matching(r, cancel_check) {
+        for (key, item, history) in self.matching(r, cancel_check) {
             if limit(r) == Some(pairs) {
                 return Ok(Measurement { pairs, bytes, more: true });
             }
 
             pairs += 1;
             bytes += match r.keys_only {
-                true => field_bytes(keys_only_bytes(key, &self.metadata(r, key, &item)?)),
+                true => {
+                    field_bytes(keys_only_bytes(key, &metadata(&self.backend, &item, history)?))
+                }
                 false => field_bytes(item.size as usize),
             };
         }
         Ok(Measurement { pairs, bytes, more: false })
-    }
-
-    /// Returns the [`metadata`] of a key in the response to `r`, whose revision must be resolved.
-    fn metadata(&self, r: &pb::RangeRequest, key: &[u8], item: &Item) -> Result<KeyValue, Error> {
-        metadata(self, &self.backend, key, item, Revision(r.revision) >= self.revision)
     }
 
     /// Iterates over the keys that `r` selects at its revision, ignoring its limit.
@@ -256,10 +254,11 @@ impl Applied {
         &'a self,
         r: &'a pb::RangeRequest,
         cancel_check: CancelCheck<'a>,
-    ) -> impl Iterator<Item = (&'a [u8], Item)> {
-        let live = self.keys.live(Span { key: &r.key, end: &r.range_end }, Revision(r.revision));
+    ) -> impl Iterator<Item = (&'a [u8], Item, &'a KeyHistory)> {
+        let span = Span { key: &r.key, end: &r.range_end };
+        let live = self.keys.live_with_history(span, Revision(r.revision));
         // Cancellation takes effect at the next record that is read.
-        live.inspect(move |_| _ = cancel_check(0)).filter(|(_, item)| passes_filters(r, item))
+        live.inspect(move |_| _ = cancel_check(0)).filter(|(_, item, _)| passes_filters(r, item))
     }
 }
 
@@ -304,9 +303,9 @@ impl RangeCursor {
         let mut last_key: &[u8] = &[];
         // The revision, size and offset in `out` of each record to read.
         let mut records = Vec::new();
-        for (key, item) in applied.matching(r, cancel_check).take(self.pairs) {
+        for (key, item, history) in applied.matching(r, cancel_check).take(self.pairs) {
             if r.keys_only {
-                encode_keys_only(key, &applied.metadata(r, key, &item)?, &mut out);
+                encode_keys_only(key, &metadata(&applied.backend, &item, history)?, &mut out);
                 end = out.len();
             } else {
                 records.push((item.rev, item.size as usize, end));

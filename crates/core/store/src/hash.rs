@@ -1,6 +1,6 @@
 //! The results of the Hash and HashKV RPCs, which equal Go etcd's.
 
-use crate::applied::decode_kv;
+use crate::applied::decode_key;
 use crate::index::{Rev, Span};
 use crate::records::RecordInfo;
 use crate::{Applied, Error, schema};
@@ -48,15 +48,15 @@ impl Applied {
         let filter = KvHasher::new(revision, self.compact_revision);
         let mut crc = BufferedCrc::new(filter.crc);
         let mut records = self.backend.revisions(Rev::default())?;
-        while let Some((rev, tombstone, value)) = records.advance()? {
+        while let Some((rev, tombstone, value)) = records.next_borrowed()? {
             if rev.main > revision {
                 break;
             }
 
             yield_hook(value.len());
-            let is_current_value = || self.is_current_value(rev, &value, revision);
+            let is_current_value = || self.is_current_value(rev, value, revision);
             if filter.includes(rev, tombstone, has_live_keys, is_current_value)? {
-                crc.add_record(rev, tombstone, &value);
+                crc.add_record(rev, tombstone, value);
             }
         }
 
@@ -73,13 +73,8 @@ impl Applied {
 
     /// Returns whether `record`, which was written at `rev`, is the value that its key has at
     /// `revision`.
-    fn is_current_value(
-        &self,
-        rev: Rev,
-        record: &Bytes,
-        revision: Revision,
-    ) -> Result<bool, Error> {
-        let history = self.keys.get(&key_of(record)?);
+    fn is_current_value(&self, rev: Rev, record: &[u8], revision: Revision) -> Result<bool, Error> {
+        let history = self.keys.get(&decode_key(record)?);
         let item = history.and_then(|history| history.at(revision));
         Ok(item.is_some_and(|item| item.rev == rev && item.version > 0))
     }
@@ -92,8 +87,8 @@ impl Applied {
             crc.add(bucket.as_bytes());
             if bucket == schema::KEY {
                 let mut revisions = self.backend.revisions(Rev::default())?;
-                while let Some((rev, tombstone, value)) = revisions.advance()? {
-                    crc.add_record(rev, tombstone, &value);
+                while let Some((rev, tombstone, value)) = revisions.next_borrowed()? {
+                    crc.add_record(rev, tombstone, value);
                     yield_hook(value.len());
                 }
                 continue;
@@ -111,10 +106,6 @@ impl Applied {
 
         Ok(crc.finish())
     }
-}
-
-fn key_of(bytes: &Bytes) -> Result<Bytes, Error> {
-    Ok(decode_kv(bytes)?.key)
 }
 
 /// Computes HashKV incrementally, following Go etcd's rules for which revisions to include.

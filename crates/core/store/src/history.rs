@@ -145,7 +145,7 @@ impl History for Applied {
         }
 
         match self.keys.get(key).and_then(|h| h.at(revision)) {
-            // Read the value with `scan_reader`, which does not cache leaf pages, because an
+            // Read the value with `scan_reader`, which displaces no cached page, because an
             // unsynced watcher needs each old value only once.
             Some(item) if item.version > 0 => {
                 let kv = self.backend.scan_reader()?.get_pair(item.rev)?;

@@ -5,10 +5,11 @@ use crate::StoredValue;
 use crate::key_history::KeyHistory;
 use crate::records::RecordInfo;
 use crate::tree::{Strings, Summary, Tree, Weighted};
-use api::Revision;
 use api::pb::mvccpb::KeyValue;
+use api::{LeaseId, Revision};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 /// Cost of modifying a key during index compaction, relative to scanning one. A modification copies
@@ -68,6 +69,8 @@ pub struct Replaced {
     pub current: Option<StoredValue>,
     /// The value at the previous main revision.
     pub previous: Option<StoredValue>,
+    /// The lease to which the key was attached.
+    pub lease: LeaseId,
 }
 
 /// An ordered map from each key to its revision history.
@@ -95,8 +98,8 @@ struct PastCount {
 #[derive(Debug, Default)]
 pub struct Batch {
     keys: Vec<u8>,
-    /// Each revision, with the start and end offsets of its key in `keys`.
-    items: Vec<(usize, usize, Item)>,
+    /// Each revision and its lease, after the position of its key in `keys`.
+    items: Vec<(Range<usize>, Item, LeaseId)>,
 }
 
 impl Batch {
@@ -106,10 +109,10 @@ impl Batch {
     /// Total size of the keys, in bytes, at which a batch is full.
     const BYTES: usize = 4 << 20;
 
-    pub fn push(&mut self, key: &[u8], item: Item) {
+    pub fn push(&mut self, key: &[u8], item: Item, lease: LeaseId) {
         let start = self.keys.len();
         self.keys.extend_from_slice(key);
-        self.items.push((start, self.keys.len(), item));
+        self.items.push((start..self.keys.len(), item, lease));
     }
 
     pub fn is_full(&self) -> bool {
@@ -172,8 +175,9 @@ impl KeyIndex {
         self.tree.get(key)
     }
 
-    /// Records a put, and sets the create revision and version of `kv`.
-    pub fn put(&mut self, key: &[u8], rev: Rev, kv: &mut KeyValue) -> Replaced {
+    /// Records a put that attaches the key to `lease`, and sets the create revision and version of
+    /// `kv`.
+    pub fn put(&mut self, key: &[u8], rev: Rev, lease: LeaseId, kv: &mut KeyValue) -> Replaced {
         self.tree.update(key, |slot| {
             if slot.is_none() {
                 self.key_bytes += key.len();
@@ -187,7 +191,7 @@ impl KeyIndex {
             kv.version = version;
 
             let size = prost::Message::encoded_len(kv) as u32;
-            append(slot, Item { rev, created, version, size })
+            append(slot, Item { rev, created, version, size }, lease)
         })
     }
 
@@ -197,25 +201,31 @@ impl KeyIndex {
             if slot.is_none() {
                 self.key_bytes += key.len();
             }
-            append(slot, Item { rev, ..Item::default() })
+            append(slot, Item { rev, ..Item::default() }, LeaseId::NONE)
         })
+    }
+
+    /// Detaches `key`, which must be in the index, from its lease.
+    pub fn clear_lease(&mut self, key: &[u8]) {
+        self.tree.update(key, |slot| {
+            slot.as_mut().expect("only an indexed key has a lease").lease = LeaseId::NONE;
+        });
     }
 
     /// Inserts a batch of revisions read at startup, and clears the batch. Each key's revisions
     /// must be in ascending order, also across batches.
     pub fn restore(&mut self, batch: &mut Batch) {
         let Batch { keys, items } = batch;
-        let key = |&(start, end, _): &(usize, usize, Item)| &keys[start..end];
+        let key = |position: &Range<usize>| &keys[position.clone()];
 
         // The sort must be stable to keep each key's revisions in order.
-        items.sort_by(|a, b| key(a).cmp(key(b)));
-        let sorted =
-            items.iter().map(|&(start, end, item)| (&keys[start..end], (end - start, item)));
-        self.tree.update_ascending(sorted, |slot, (key_len, item)| {
+        items.sort_by(|(a, ..), (b, ..)| key(a).cmp(key(b)));
+        let sorted = items.iter().map(|(at, item, lease)| (key(at), (at.len(), *item, *lease)));
+        self.tree.update_ascending(sorted, |slot, (key_len, item, lease)| {
             if slot.is_none() {
                 self.key_bytes += key_len;
             }
-            extend(slot, item);
+            extend(slot, item, lease);
         });
 
         keys.clear();
@@ -228,9 +238,18 @@ impl KeyIndex {
         span: Span<'a>,
         main: Revision,
     ) -> impl Iterator<Item = (&'a [u8], Item)> + 'a {
+        self.live_with_history(span, main).map(|(key, item, _)| (key, item))
+    }
+
+    /// Like [`KeyIndex::live`], but also returns the history of each key.
+    pub fn live_with_history<'a>(
+        &'a self,
+        span: Span<'a>,
+        main: Revision,
+    ) -> impl Iterator<Item = (&'a [u8], Item, &'a KeyHistory)> + 'a {
         self.pruned(span, move |keys| keys.weight > 0 || keys.stable_since > main)
-            .filter_map(move |(key, h)| Some((key, h.at(main)?)))
-            .filter(|(_, item)| item.version > 0)
+            .filter_map(move |(key, history)| Some((key, history.at(main)?, history)))
+            .filter(|(_, item, _)| item.version > 0)
     }
 
     /// Drops the index one leaf at a time, calling `step` after each leaf that is freed.
@@ -252,18 +271,14 @@ impl KeyIndex {
         span: Span<'a>,
         wanted: impl Fn(&Summary) -> bool + 'a,
     ) -> impl Iterator<Item = (&'a [u8], &'a KeyHistory)> + 'a {
-        // Look up a single key directly, to avoid allocating an iterator stack.
-        let mut one = None;
-        let mut many = None;
-        if span.is_point() {
-            one = self.get(span.key).map(|history| (span.key.as_ref(), history));
+        let keys = if span.is_point() {
+            self.tree.only(span.key)
+        } else if span.open_ended() {
+            self.tree.range_from(span.key)
         } else {
-            many = Some(self.tree.range_from(span.key).pruned(wanted));
-        }
-
-        let is_before_end = move |key: &[u8]| span.open_ended() || key < span.end.as_ref();
-        let many = many.into_iter().flatten().take_while(move |(key, _)| is_before_end(key));
-        one.into_iter().chain(many)
+            self.tree.range_from(span.key).before(span.end)
+        };
+        keys.pruned(wanted)
     }
 
     /// Returns the totals over the keys in `[from, to)`. See [`Tree::summary_between`].
@@ -426,7 +441,7 @@ impl RevSet {
 }
 
 /// Adds the revision of a new write, which must be the key's latest.
-fn append(slot: &mut Option<KeyHistory>, item: Item) -> Replaced {
+fn append(slot: &mut Option<KeyHistory>, item: Item, lease: LeaseId) -> Replaced {
     if let Some(KeyHistory { last, .. }) = slot {
         assert!(item.rev > last.rev, "{item:?} does not follow the key's latest {last:?}");
     }
@@ -436,17 +451,18 @@ fn append(slot: &mut Option<KeyHistory>, item: Item) -> Replaced {
     let replaced = slot.as_ref().map(|history| Replaced {
         current: value(history.last),
         previous: history.at(item.rev.main - 1).and_then(value),
+        lease: history.lease,
     });
 
-    extend(slot, item);
+    extend(slot, item, lease);
     replaced.unwrap_or_default()
 }
 
-fn extend(slot: &mut Option<KeyHistory>, item: Item) {
-    match slot {
-        Some(history) => history.push(item),
-        None => *slot = Some(KeyHistory::new(item)),
+fn extend(slot: &mut Option<KeyHistory>, item: Item, lease: LeaseId) {
+    if let Some(history) = slot {
+        history.push(item);
     }
+    slot.get_or_insert_with(|| KeyHistory::new(item)).lease = lease;
 }
 
 #[cfg(test)]
@@ -464,7 +480,8 @@ mod tests {
     fn index_with_deletions(step: usize) -> KeyIndex {
         let mut index = KeyIndex::default();
         for sub in 0..KEYS {
-            index.put(&key(sub), Rev { main: Revision(2), sub }, &mut KeyValue::default());
+            let rev = Rev { main: Revision(2), sub };
+            index.put(&key(sub), rev, LeaseId::NONE, &mut KeyValue::default());
         }
         for sub in (0..KEYS).step_by(step) {
             index.tombstone(&key(sub), Rev { main: Revision(3), sub });

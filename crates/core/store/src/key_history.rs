@@ -16,7 +16,7 @@
 use crate::index::{Item, Rev, RevSet};
 use crate::packed::{self, Packed};
 use crate::tree::{Summary, Tree, Weighted};
-use api::Revision;
+use api::{LeaseId, Revision};
 use std::sync::Arc;
 
 /// Size in bytes (about 30 revisions) at which a key's recent packed revisions, `Older::tail`, are
@@ -33,6 +33,9 @@ impl Weighted for Chunk {}
 #[derive(Clone, Debug, Default)]
 pub struct KeyHistory {
     pub last: Item,
+    /// The lease to which the key is attached now. It is kept here because every write and
+    /// keys-only read needs it, and reading it from the record could require disk I/O.
+    pub lease: LeaseId,
     older: Option<Arc<Older>>,
 }
 
@@ -64,7 +67,7 @@ impl Weighted for KeyHistory {
 
 impl KeyHistory {
     pub fn new(last: Item) -> KeyHistory {
-        KeyHistory { last, older: None }
+        KeyHistory { last, lease: LeaseId::NONE, older: None }
     }
 
     pub fn push(&mut self, item: Item) {
@@ -74,6 +77,7 @@ impl KeyHistory {
     }
 
     /// Returns the latest revision at or below `main`, which may be a tombstone.
+    #[inline]
     pub fn at(&self, main: Revision) -> Option<Item> {
         self.floor(Rev { main, sub: i64::MAX })
     }
@@ -89,6 +93,7 @@ impl KeyHistory {
     }
 
     /// Returns the latest revision at or below `rev`.
+    #[inline]
     fn floor(&self, rev: Rev) -> Option<Item> {
         if self.last.rev <= rev {
             return Some(self.last);

@@ -14,15 +14,15 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 /// Bytes of a key's entry in the index without the key, including its share of the tree's nodes.
-const KEY_BYTES: usize = 80;
+const KEY_BYTES: usize = 84;
 /// Additional bytes of a key that has older revisions.
 const HISTORY_BYTES: usize = 64;
 /// Bytes of a revision in its key's history and in the record table.
 const REVISION_BYTES: usize = 16;
 /// Bytes of a lease in the store and in the lessor.
 const LEASE_BYTES: usize = 640;
-/// Bytes that attach a key to a lease, without the two copies of the key.
-const ATTACHMENT_BYTES: usize = 40;
+/// Bytes that attach a key to a lease, without the copy of the key.
+const ATTACHMENT_BYTES: usize = 16;
 /// Bytes of the backend file for each byte of page checksums.
 const BYTES_PER_CHECKSUM_BYTE: u64 = 1024;
 /// Bytes that deleting a key needs until it is flushed, without the copies of the key: its event,
@@ -50,7 +50,8 @@ fn deletion_bytes(keys: usize, key_len: usize) -> usize {
 pub(crate) struct MemoryCounts {
     /// Number of records, flushed or not.
     pub records: usize,
-    /// Total length of the keys that have a lease.
+    /// Number of keys that have a lease, and their total length.
+    pub attached_keys: usize,
     pub attached_key_bytes: usize,
 }
 
@@ -75,12 +76,13 @@ impl Applied {
     /// uncompacted revisions, the leases, and the checksums. Values are not in memory.
     pub fn index_bytes(&self) -> usize {
         // Nodes reserve space for further keys.
-        let key_bytes = self.keys.key_bytes() + 2 * self.memory_counts.attached_key_bytes;
+        let key_bytes = self.keys.key_bytes() + self.memory_counts.attached_key_bytes;
         let keys = key_bytes + key_bytes / 4 + self.keys.len() * KEY_BYTES;
 
         let history =
             self.keys.with_history() * HISTORY_BYTES + self.memory_counts.records * REVISION_BYTES;
-        let leases = self.leases.len() * LEASE_BYTES + self.attached.len() * ATTACHMENT_BYTES;
+        let leases =
+            self.leases.len() * LEASE_BYTES + self.memory_counts.attached_keys * ATTACHMENT_BYTES;
         let checksums = self.backend.view.size() / BYTES_PER_CHECKSUM_BYTE;
 
         keys + history + leases + checksums as usize
@@ -111,7 +113,8 @@ impl Applied {
         }
         let Some(lease) = self.lease(api::LeaseId(put.lease)) else { return Ok(()) };
 
-        let key_len = self.memory_counts.attached_key_bytes / self.attached.len().max(1);
+        let MemoryCounts { attached_keys, attached_key_bytes, .. } = self.memory_counts;
+        let key_len = attached_key_bytes / attached_keys.max(1);
         let fits = deletion_bytes(lease.keys.len(), key_len) <= self.memory_limits.state / 2;
         if fits || lease.keys.get(&put.key).is_some() { Ok(()) } else { Err(LEASE_TOO_LARGE) }
     }

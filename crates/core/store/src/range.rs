@@ -3,6 +3,7 @@
 use crate::applied::load;
 use crate::backend::RecordReader;
 use crate::index::{Item, KeyIndex, Rev, Span};
+use crate::key_history::KeyHistory;
 use crate::response_limit::ResponseSize;
 use crate::{Applied, Error};
 use api::Revision;
@@ -118,17 +119,12 @@ pub(crate) fn passes_filters(r: &pb::RangeRequest, item: &Item) -> bool {
 /// It has the lease, as in etcd 3.6 and earlier. That is in memory for a key's current version, so
 /// only the record of a replaced version is read.
 pub(crate) fn metadata<R: RecordReader>(
-    state: &Applied,
     records: &R,
-    key: &[u8],
     item: &Item,
-    newest: bool,
+    history: &KeyHistory,
 ) -> Result<KeyValue, R::Error> {
-    let is_current = newest || state.keys.get(key).is_some_and(|h| h.last.rev == item.rev);
-    let lease = match is_current {
-        true => state.attached.get(key).map_or(0, |lease| lease.0),
-        false => load(records, item)?.lease,
-    };
+    let is_current = history.last.rev == item.rev;
+    let lease = if is_current { history.lease.0 } else { load(records, item)?.lease };
 
     Ok(KeyValue { lease, ..item.without_value() })
 }
@@ -360,9 +356,16 @@ fn load_pairs<R: RecordReader>(
         return load_all(records, found);
     }
 
+    let may_have_leases = !newest || state.memory_counts.attached_keys > 0;
+
     let mut kvs = Vec::with_capacity(found.len());
     for (key, item) in found {
-        let metadata = metadata(state, records, key, &item, newest)?;
+        let metadata = if may_have_leases {
+            let history = state.keys.get(key).expect("the key was found in this index");
+            metadata(records, &item, history)?
+        } else {
+            item.without_value()
+        };
         kvs.push(KeyValue { key: Bytes::copy_from_slice(key), ..metadata });
     }
     Ok(kvs)

@@ -2,22 +2,18 @@
 //! of its records or from an [index checkpoint](crate::checkpoint).
 
 use crate::Error;
-use crate::applied::{Attached, decode_kv};
+use crate::applied::decode_kv;
 use crate::backend::Backend;
 use crate::index::{Batch, Item, KeyIndex, Rev, RevSet};
 use crate::records::{RecordInfo, RecordTable};
-use crate::tree::{Strings, Tree};
 use api::{LeaseId, Revision};
 use bytes::Bytes;
-use std::collections::BTreeMap;
 
 /// The state that derives from the records. Cloning is O(1).
 #[derive(Clone, Debug, Default)]
 pub struct Derived {
     pub keys: KeyIndex,
     pub records: RecordTable,
-    /// The lease of each key that has one.
-    pub attached: Tree<Strings, LeaseId>,
     /// Revisions that an unfinished compaction has removed from `keys`, but that may still be in
     /// the backend.
     pub dropped: std::sync::Arc<RevSet>,
@@ -29,11 +25,8 @@ pub struct Derived {
 #[derive(Debug, Default)]
 pub struct Restore {
     pub derived: Derived,
-    /// The keys of each lease that a record names. The lease itself may no longer exist.
-    pub lease_keys: BTreeMap<LeaseId, Tree<Strings, Attached>>,
     batch: Batch,
     batch_records: Vec<RecordInfo>,
-    batch_leases: BTreeMap<Bytes, LeaseId>,
 }
 
 impl Restore {
@@ -60,18 +53,11 @@ impl Restore {
 
     /// Adds the next record. It takes effect with the next [`Restore::finish_batch`].
     pub fn add(&mut self, record: RecordInfo, key: &[u8], item: Item, lease: LeaseId) {
-        if let Some(before) = self.derived.attached.remove(key) {
-            self.lease_keys.entry(before).or_default().remove(key);
-        }
-        if record.tombstone || lease == LeaseId::NONE {
-            self.batch_leases.remove(key);
-        } else {
-            self.batch_leases.insert(Bytes::copy_from_slice(key), lease);
-        }
+        let lease = if record.tombstone { LeaseId::NONE } else { lease };
 
         self.derived.revision = record.rev.main;
         self.batch_records.push(record);
-        self.batch.push(key, item);
+        self.batch.push(key, item, lease);
 
         if self.batch.is_full() {
             self.finish_batch();
@@ -82,10 +68,5 @@ impl Restore {
     pub fn finish_batch(&mut self) {
         self.derived.keys.restore(&mut self.batch);
         self.derived.records.append(&std::mem::take(&mut self.batch_records));
-
-        for (key, lease) in std::mem::take(&mut self.batch_leases) {
-            self.derived.attached.insert(&key, lease);
-            self.lease_keys.entry(lease).or_default().insert(&key, Attached);
-        }
     }
 }

@@ -43,16 +43,15 @@ pub fn revision_key(rev: Rev, tombstone: bool) -> Vec<u8> {
 
 /// Returns the [`revision_key`] of a put without allocating.
 pub(crate) fn put_key(rev: Rev) -> [u8; 17] {
-    let mut key = [0; 17];
-    put_revision_key(rev, false, &mut &mut key[..]);
+    let mut key = [b'_'; 17];
+    key[..8].copy_from_slice(&rev.main.0.to_be_bytes());
+    key[9..].copy_from_slice(&rev.sub.to_be_bytes());
     key
 }
 
 /// Appends the [`revision_key`] to `out`.
 pub(crate) fn put_revision_key(rev: Rev, tombstone: bool, out: &mut impl bytes::BufMut) {
-    out.put_i64(rev.main.0);
-    out.put_u8(b'_');
-    out.put_i64(rev.sub);
+    out.put_slice(&put_key(rev));
     if tombstone {
         out.put_u8(b't');
     }

@@ -18,10 +18,12 @@ use std::sync::Arc;
 
 mod builder;
 mod column;
+mod iter;
 mod keys;
 
 pub use builder::Builder;
 use column::Column;
+pub use iter::Iter;
 pub use keys::{Keys, Strings};
 
 const NODE_ENTRIES_MAX: usize = 64;
@@ -184,8 +186,16 @@ impl<K: Keys, V> Default for Node<K, V> {
 }
 
 impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
+    /// Like [`Keys::search`], for a leaf that is probably not in the CPU's cache.
+    fn search(&self, key: &K::Key) -> Result<usize, usize> {
+        // The caller needs the values next, so let that cache miss overlap with those of the keys.
+        std::hint::black_box(self.values.len());
+        self.keys.preload();
+        self.keys.search(key)
+    }
+
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
-        let found = self.keys.search(key);
+        let found = self.search(key);
 
         // Move the value out instead of cloning it, because a second reference would trigger a
         // needless copy-on-write.
@@ -534,13 +544,16 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
     }
 
     pub fn get(&self, key: &K::Key) -> Option<&V> {
+        let leaf = self.leaf_of(key);
+        leaf.search(key).ok().map(|at| leaf.values.get(at))
+    }
+
+    /// Returns the leaf to which `key` belongs.
+    fn leaf_of(&self, key: &K::Key) -> &Leaf<K, V> {
         let mut node = &*self.root;
         loop {
             match node {
-                Node::Leaf(leaf) => {
-                    leaf.keys.preload();
-                    return leaf.keys.search(key).ok().map(|at| leaf.values.get(at));
-                }
+                Node::Leaf(leaf) => return leaf,
                 Node::Inner(inner) => node = inner.children.get(inner.find(key)),
             }
         }
@@ -629,81 +642,6 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
     /// Returns the entry with the greatest key at or below `key`.
     pub fn floor(&self, key: &K::Key) -> Option<(&K::Key, &V)> {
         self.root.floor(key)
-    }
-
-    /// Iterates in ascending order over the entries from `key` onward.
-    pub fn range_from(&self, key: &K::Key) -> Iter<'_, K, V> {
-        let mut iter = Iter { stack: Vec::new() };
-        let mut node = &*self.root;
-
-        loop {
-            match node {
-                Node::Leaf(leaf) => {
-                    iter.stack.push((node, leaf.keys.lower_bound(key)));
-                    return iter;
-                }
-                Node::Inner(inner) => {
-                    let at = inner.find(key);
-                    iter.stack.push((node, at + 1));
-                    node = inner.children.get(at);
-                }
-            }
-        }
-    }
-
-    /// Iterates over all entries in ascending key order.
-    pub fn iter(&self) -> Iter<'_, K, V> {
-        Iter { stack: vec![(&*self.root, 0)] }
-    }
-}
-
-/// An iterator over a tree's entries in ascending key order.
-#[derive(Debug)]
-pub struct Iter<'a, K, V> {
-    stack: Vec<(&'a Node<K, V>, usize)>,
-}
-
-impl<'a, K: Keys, V: Clone + Weighted> Iterator for Iter<'a, K, V> {
-    type Item = (&'a K::Key, &'a V);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.next_where(|_| true)
-    }
-}
-
-impl<'a, K: Keys, V: Clone + Weighted> Iter<'a, K, V> {
-    /// Skips the subtrees whose summary `wanted` rejects. Single entries are not filtered, so that
-    /// the caller sees where its key range ends.
-    pub fn pruned(
-        mut self,
-        wanted: impl Fn(&Summary) -> bool,
-    ) -> impl Iterator<Item = (&'a K::Key, &'a V)> {
-        std::iter::from_fn(move || self.next_where(&wanted))
-    }
-
-    fn next_where(&mut self, wanted: impl Fn(&Summary) -> bool) -> Option<(&'a K::Key, &'a V)> {
-        #[cfg(test)]
-        ITER_STEPS.set(ITER_STEPS.get() + 1);
-
-        loop {
-            let (node, next) = self.stack.last_mut()?;
-            let at = *next;
-            *next += 1;
-
-            match node {
-                Node::Leaf(leaf) if at < leaf.values.len() => {
-                    return Some((leaf.keys.get(at), leaf.values.get(at)));
-                }
-                Node::Inner(inner) if at < inner.children.len() => {
-                    if wanted(&inner.summaries[at]) {
-                        self.stack.push((inner.children.get(at), 0));
-                    }
-                }
-                _ => {
-                    self.stack.pop();
-                }
-            }
-        }
     }
 }
 
@@ -798,6 +736,10 @@ mod tests {
             if step % 997 == 0 {
                 let at = draw(3000);
                 assert!(tree.range_from(&at).eq(map.range(at..)));
+                let end = draw(3000);
+                let expected = map.range(at..).take_while(|(key, _)| **key < end);
+                assert!(tree.range_from(&at).before(&end).eq(expected));
+                assert!(tree.only(&at).eq(map.range(at..=at)));
                 assert_eq!(tree.floor(&at), map.range(..=at).next_back());
                 let before = map.range(..at).map(|(_, v)| v.weight()).sum::<usize>();
                 assert_eq!(tree.weight_before(&at), before);

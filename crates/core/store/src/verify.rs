@@ -379,10 +379,27 @@ mod tests {
     }
 
     #[test]
+    fn key_of_a_missing_lease_is_detached_at_startup() {
+        let mut store = store();
+        store.set(crate::schema::LEASE, &7_i64.to_be_bytes(), None);
+        let mut flush = store.freeze().unwrap();
+        flush.run(&|_| ()).unwrap();
+        drop(flush);
+
+        let disk = store.disk.clone();
+        let path = store.path.clone();
+        drop(store);
+        let store = Store::open(disk, &path, Options::default()).unwrap();
+
+        assert_eq!(store.state.keys.get(b"b").unwrap().lease, LeaseId::NONE);
+        store.verify().unwrap();
+    }
+
+    #[test]
     fn each_invariant_violation_is_reported() {
         fn ignore<T>(_: T) {}
         type Case<'a> = (&'a dyn Fn(&mut Store), &'a str);
-        let cases: [Case<'_>; 9] = [
+        let cases: [Case<'_>; 10] = [
             (
                 &|s| ignore(s.state.keys.tombstone(b"b", Rev { main: Revision(9), sub: 0 })),
                 "the index has",
@@ -392,6 +409,7 @@ mod tests {
                     s.state.keys.put(
                         b"new",
                         Rev { main: Revision(4), sub: 1 },
+                        LeaseId::NONE,
                         &mut KeyValue::default(),
                     );
                 },
@@ -409,9 +427,18 @@ mod tests {
                 },
                 "leases have 2",
             ),
+            (&|s| s.state.keys.clear_lease(b"b"), "does not match the leases' key sets"),
             (
-                &|s| ignore(s.state.attached.insert(b"b".as_slice(), LeaseId(8))),
-                "key-to-lease map does not match",
+                &|s| {
+                    let mut keys = crate::tree::Builder::default();
+                    for (key, history) in s.state.keys.iter_from(&[]) {
+                        let mut history = history.clone();
+                        history.lease = LeaseId(7);
+                        keys.push(key, history);
+                    }
+                    s.state.keys = crate::index::KeyIndex::new(keys.finish());
+                },
+                "does not match the leases' key sets",
             ),
             (
                 &|s| Arc::make_mut(&mut s.state.conf_state).voters.push(MemberId(5)),
@@ -439,14 +466,15 @@ mod tests {
     #[test]
     fn record_with_wrong_version_is_reported() {
         let mut store = store();
+        let rev = Rev { main: store.state.revision + 1, sub: 0 };
         let kv = KeyValue {
-            key: "a".into(),
-            create_revision: 6,
-            mod_revision: 6,
+            key: "d".into(),
+            create_revision: rev.main.0,
+            mod_revision: rev.main.0,
             version: 4,
             ..KeyValue::default()
         };
-        let rev = Rev { main: Revision(6), sub: 0 };
+        store.state.revision = rev.main;
         store.set_record(crate::backend::Record::put(rev, kv.into(), None));
 
         let mut batch = crate::index::Batch::default();
@@ -464,7 +492,8 @@ mod tests {
         let mut revisions = store.state.backend.revisions(Rev::default()).unwrap();
         while let Some((rev, tombstone, value)) = revisions.advance().unwrap() {
             let kv = decode_kv(&value).unwrap();
-            batch.push(&kv.key, Item::of_record(&RecordInfo::of(rev, tombstone, &value), &kv));
+            let item = Item::of_record(&RecordInfo::of(rev, tombstone, &value), &kv);
+            batch.push(&kv.key, item, LeaseId(kv.lease));
         }
         store.state.keys.restore(&mut batch);
 

@@ -2,7 +2,6 @@
 
 use super::format::{COMMIT, Decoder, END, KEYS, Position, RECORDS, invalid};
 use super::writer::Journal;
-use crate::applied::Attached;
 use crate::index::{KeyIndex, Rev};
 use crate::key_history::KeyHistory;
 use crate::packed;
@@ -12,7 +11,6 @@ use crate::tree::{Builder, Strings};
 use api::{LeaseId, Revision};
 use bolt::{CommitId, FreePages};
 use disk::{Disk, OpenOptions};
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::{io, mem};
@@ -83,10 +81,8 @@ fn read(
 #[derive(Default)]
 struct Loader {
     keys: Builder<Strings, KeyHistory>,
-    /// The last key that was read. The builders require ascending keys.
+    /// The last key that was read. The builder requires ascending keys.
     last_key: Option<Vec<u8>>,
-    attached: Builder<Strings, LeaseId>,
-    lease_keys: BTreeMap<LeaseId, Builder<Strings, Attached>>,
     restore: Restore,
     free: FreePages,
     /// The last commit that was read.
@@ -116,13 +112,8 @@ impl Loader {
                 }
                 history.push_packed(chunk);
             }
+            history.lease = LeaseId(frame.int()?);
             self.keys.push(&key, history);
-
-            let lease = LeaseId(frame.int()?);
-            if lease != LeaseId::NONE {
-                self.attached.push(&key, lease);
-                self.lease_keys.entry(lease).or_default().push(&key, Attached);
-            }
         }
         Some(())
     }
@@ -143,9 +134,6 @@ impl Loader {
         }
 
         derived.keys = KeyIndex::new(mem::take(&mut self.keys).finish());
-        derived.attached = mem::take(&mut self.attached).finish();
-        let leases = mem::take(&mut self.lease_keys).into_iter();
-        self.restore.lease_keys = leases.map(|(lease, keys)| (lease, keys.finish())).collect();
         Some(())
     }
 

@@ -258,7 +258,6 @@ impl NewBase {
     ) -> Section {
         out.0.push(KEYS);
 
-        let mut attached = self.state.attached.range_from(from).peekable();
         let mut previous: &[u8] = &[];
         for (key, history) in self.state.keys.iter_from(from) {
             if out.0.len() > bytes {
@@ -275,9 +274,7 @@ impl NewBase {
             }
             // An empty chunk ends the key's history.
             out.bytes(&[]);
-
-            let attachment = attached.next_if(|(other, _)| *other == key);
-            out.int(attachment.map_or(0, |(_, lease)| lease.0));
+            out.int(history.lease.0);
 
             previous = key;
             yield_hook(key.len());

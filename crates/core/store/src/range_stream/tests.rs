@@ -23,7 +23,7 @@ fn with_long_histories() -> Arc<Applied> {
     for main in 2..2 + KEYS * ROUNDS {
         let rev = Rev { main: Revision(main), sub: 0 };
         let mut kv = KeyValue { key: format!("{:03}", main % KEYS).into(), ..KeyValue::default() };
-        store.state.keys.put(&kv.key.clone(), rev, &mut kv);
+        store.state.keys.put(&kv.key.clone(), rev, api::LeaseId::NONE, &mut kv);
 
         store.set_record(crate::backend::Record::put(rev, Arc::new(kv), None));
         store.state.revision = Revision(main);

@@ -74,7 +74,6 @@ impl Store {
         let base = needs_base.then(|| Derived {
             keys: self.state.keys.clone(),
             records: RecordTable::default(),
-            attached: self.state.attached.clone(),
             dropped: self.compaction.as_ref().map(|c| c.dropped.clone()).unwrap_or_default(),
             revision,
         });

@@ -110,7 +110,6 @@ impl Store {
             keys: KeyIndex::default(),
             backend,
             leases: Tree::default(),
-            attached: Tree::default(),
             auth: crate::auth::Auth::default(),
             alarms: Arc::default(),
             members: Arc::default(),
@@ -270,15 +269,10 @@ impl Store {
         let scheduled = parse_main(backend.get(schema::META, schema::SCHEDULED_COMPACTION)?);
 
         restore.finish_batch();
-        let Restore { derived, lease_keys, .. } = restore;
-        let Derived { keys, records, attached, dropped, revision: last_recorded } = derived;
-        self.state.memory_counts = MemoryCounts {
-            records: records.iter_from(Rev::default()).count(),
-            attached_key_bytes: attached.iter().map(|(key, _)| key.len()).sum(),
-        };
+        let Derived { keys, records, dropped, revision: last_recorded } = restore.derived;
+        self.state.memory_counts.records = records.iter_from(Rev::default()).count();
         self.state.keys = keys;
         self.records = records;
-        self.state.attached = attached;
 
         // Count the live keys. A deleted key has version 0.
         for (key, history) in self.state.keys.iter_from(&[]) {
@@ -287,17 +281,7 @@ impl Store {
             }
         }
 
-        // Give each lease its keys, and detach the keys whose lease no longer exists.
-        for (id, keys) in lease_keys {
-            if self.state.lease(id).is_some() {
-                self.with_lease(id, |lease| lease.keys = keys);
-            } else {
-                for (key, _) in keys.iter() {
-                    self.detach(key);
-                }
-            }
-        }
-
+        self.restore_attached();
         self.restore_revisions(last_recorded, finished.max(scheduled))?;
 
         // Resume a compaction that the restart interrupted.

@@ -107,14 +107,19 @@ impl<T: Ord + Clone + Debug> Keys for Vec<T> {
 #[derive(Clone, Debug, Default)]
 pub struct Strings {
     bytes: Vec<u8>,
-    ends: Vec<usize>,
+    /// They fit in 32 bits, because a node has few keys and no long one is inline.
+    ends: Vec<u32>,
     /// The long keys with their positions, in ascending order.
     long: Vec<(usize, Arc<[u8]>)>,
 }
 
 impl Strings {
     fn start(&self, at: usize) -> usize {
-        at.checked_sub(1).map_or(0, |before| self.ends[before])
+        at.checked_sub(1).map_or(0, |before| self.end(before))
+    }
+
+    fn end(&self, at: usize) -> usize {
+        self.ends[at] as usize
     }
 
     /// Returns the number of long keys before position `at`.
@@ -139,7 +144,7 @@ impl Keys for Strings {
     #[inline]
     fn get(&self, at: usize) -> &[u8] {
         // An empty slot stands for a long key if there is one, and otherwise for the empty key.
-        let inline = &self.bytes[self.start(at)..self.ends[at]];
+        let inline = &self.bytes[self.start(at)..self.end(at)];
         if inline.is_empty() { self.get_long(at).unwrap_or_default() } else { inline }
     }
 
@@ -182,19 +187,19 @@ impl Keys for Strings {
         self.bytes.copy_within(start..end, start + key.len());
         self.bytes[start..start + key.len()].copy_from_slice(key);
 
-        self.ends.insert(at, start);
+        self.ends.insert(at, start as u32);
         for end in &mut self.ends[at..] {
-            *end += key.len();
+            *end += key.len() as u32;
         }
     }
 
     fn remove(&mut self, at: usize) {
         let start = self.start(at);
-        let end = self.ends.remove(at);
+        let end = self.ends.remove(at) as usize;
         self.bytes.drain(start..end);
 
         for later in &mut self.ends[at..] {
-            *later -= end - start;
+            *later -= (end - start) as u32;
         }
 
         self.long.retain(|(position, _)| *position != at);
@@ -214,7 +219,7 @@ impl Keys for Strings {
         let start = self.start(at);
         let mut ends = split_off(&mut self.ends, at);
         for end in &mut ends {
-            *end -= start;
+            *end -= start as u32;
         }
 
         let long_at = self.long_before(at);
@@ -232,7 +237,7 @@ impl Keys for Strings {
             self.long.push((self.ends.len() + position, key.clone()));
         }
 
-        let start = self.bytes.len();
+        let start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(&greater.bytes);
         self.ends.extend(greater.ends.iter().map(|end| start + end));
     }
