@@ -50,6 +50,9 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// it, so a smaller window lets a few of them stall all other calls on the connection, which in the
 /// grpc-proxy belong to other clients. The stream window still bounds each stream's memory.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
+/// Largest HTTP/2 frame that a server may send. A member writes frames of this size without copying
+/// them.
+const FRAME_BYTES_MAX: u32 = 64 << 10;
 
 /// Prefix of grpc-go's error message for a failed dial.
 const DIALING: &str = "transport: Error while dialing: ";
@@ -292,6 +295,7 @@ fn endpoint(address: &Address, config: &Config) -> Endpoint {
     let endpoint = Endpoint::from(uri)
         .initial_stream_window_size(window)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
         // Data that was in flight when a call was canceled counts as a stream error. By default, h2
         // closes a connection after 1,024 of those, which would fail all its other calls.
         .http2_max_local_error_reset_streams(None);

@@ -11,6 +11,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use api::pb::etcdserverpb as pb;
 use api::wire::Message;
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// The request message of a unary RPC. See [`Client::send`].
@@ -162,13 +163,23 @@ impl Client {
             request.add_prefix(namespace)?;
         }
 
-        let client = if request.is_long() { self.clone() } else { self.for_one_request() };
-        let mut response = decode(client.call_unary(call, Arc::new(request)).await?)?;
+        let mut response = decode(self.exchange(call, request).await?)?;
 
         if let Some(namespace) = &self.namespace {
             Q::strip_prefix(namespace, &mut response);
         }
         Ok(response)
+    }
+
+    /// Like [`Client::send`], but ignores the client's namespace and returns the encoded response.
+    #[doc(hidden)]
+    pub async fn send_raw(&self, request: impl Rpc) -> Result<Bytes, Error> {
+        self.exchange(&mut Call::new(request.method()), request).await
+    }
+
+    async fn exchange(&self, call: &mut Call, request: impl Rpc) -> Result<Bytes, Error> {
+        let client = if request.is_long() { self.clone() } else { self.for_one_request() };
+        client.call_unary(call, Arc::new(request)).await
     }
 
     /// Reads a key range, which the server returns as a stream of partial range responses.

@@ -22,6 +22,8 @@ use std::sync::Arc;
 const ENTRIES_MAX: usize = 2048;
 /// Maximum total size of the cache in bytes. Least recently used entries are evicted first.
 const BYTES_MAX: usize = 64 << 20;
+/// Maximum size of one request and its response, in bytes.
+const ENTRY_BYTES_MAX: usize = BYTES_MAX / 8;
 /// Maximum number of recent writes remembered to detect whether a read raced with a write to its
 /// keys. If more writes than this happen during a read, its response is not cached.
 const WRITES_MAX: usize = 4096;
@@ -72,7 +74,8 @@ type Key = Arc<Vec<u8>>;
 #[derive(Debug)]
 struct Entry {
     range: (Bytes, Bytes),
-    response: pb::RangeResponse,
+    /// An encoded `RangeResponse`.
+    response: Bytes,
     bytes: usize,
     last_used: u64,
 }
@@ -94,19 +97,36 @@ fn key(request: &pb::RangeRequest) -> Key {
     Arc::new(pb::RangeRequest { serializable: true, ..request.clone() }.encode_to_vec())
 }
 
+/// The fields of a `RangeResponse` that decide whether it may be cached.
+#[derive(prost::Message)]
+struct Summary {
+    #[prost(message, optional, tag = "1")]
+    header: Option<pb::ResponseHeader>,
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<PairSummary>,
+    #[prost(int64, tag = "4")]
+    count: i64,
+}
+
+#[derive(prost::Message)]
+struct PairSummary {
+    #[prost(int64, tag = "6")]
+    lease: i64,
+}
+
 /// Returns whether a key in the range has a lease, or the response does not show whether one has.
-fn may_depend_on_lease(request: &pb::RangeRequest, response: &pb::RangeResponse) -> bool {
-    // A member serves `keys_only` from its index, which holds no leases.
+fn may_depend_on_lease(request: &pb::RangeRequest, response: &Summary) -> bool {
+    // Go etcd serves `keys_only` from its index, which holds no leases.
     let shown = if request.keys_only { 0 } else { response.kvs.len() };
     response.count > shown as i64 || response.kvs.iter().any(|kv| kv.lease != 0)
 }
 
 impl Cache {
-    /// Returns the cached response for `request`, if any.
+    /// Returns the cached, encoded response for `request`, if any.
     ///
     /// # Errors
     /// Fails if the requested revision has been compacted.
-    pub fn get(&self, request: &pb::RangeRequest) -> Result<Option<pb::RangeResponse>, api::Error> {
+    pub fn get(&self, request: &pb::RangeRequest) -> Result<Option<Bytes>, api::Error> {
         let mut state = self.state.lock();
         if request.revision > 0 && request.revision < state.compacted {
             return Err(api::Error::Compacted);
@@ -185,9 +205,15 @@ impl Cache {
 }
 
 impl InflightRead<'_> {
-    /// Caches the response, unless a write may have made it stale.
-    pub fn store(&self, request: &pb::RangeRequest, response: &pb::RangeResponse) {
+    /// Caches the encoded `response`, unless it is too large or a write may have made it stale.
+    pub fn store(&self, request: &pb::RangeRequest, response: &Bytes) {
+        let key = key(request);
+        let fits = key.len() + response.len() <= ENTRY_BYTES_MAX;
+        let summary = if fits { Summary::decode(&response[..]).ok() } else { None };
+
         let mut state = self.cache.state.lock();
+        let Some(summary) = summary else { return state.remove(&key) };
+
         let range = (request.key.clone(), request.range_end.clone());
         let is_fixed = request.revision > 0;
         if is_fixed && request.revision <= state.compacted {
@@ -196,13 +222,13 @@ impl InflightRead<'_> {
 
         // Writes cannot change the result of a read at a fixed revision.
         if !is_fixed {
-            if may_depend_on_lease(request, response) {
+            if may_depend_on_lease(request, &summary) {
                 // An earlier response may date from before the lease was attached.
-                state.remove(&key(request));
+                state.remove(&key);
                 return;
             }
 
-            let is_from_lagging_member = response
+            let is_from_lagging_member = summary
                 .header
                 .as_ref()
                 .is_some_and(|header| header.revision < state.last_write_revision);
@@ -219,7 +245,7 @@ impl InflightRead<'_> {
             }
         }
 
-        state.insert(key(request), range, is_fixed, response);
+        state.insert(key, range, is_fixed, response);
     }
 }
 
@@ -257,7 +283,7 @@ impl State {
         if end.is_empty() { &mut self.points } else { &mut self.ranges }
     }
 
-    fn touch(&mut self, key: &Key) -> Option<pb::RangeResponse> {
+    fn touch(&mut self, key: &Key) -> Option<Bytes> {
         let entry = self.entries.get_mut(key)?;
         let response = entry.response.clone();
 
@@ -274,13 +300,9 @@ impl State {
         key: Key,
         range: (Bytes, Bytes),
         has_fixed_revision: bool,
-        response: &pb::RangeResponse,
+        response: &Bytes,
     ) {
-        let bytes = response.encoded_len() + key.len();
-        if bytes > BYTES_MAX / 8 {
-            return;
-        }
-
+        let bytes = response.len() + key.len();
         self.remove(&key);
 
         self.clock += 1;
@@ -351,13 +373,32 @@ mod tests {
         pb::RangeRequest { key: key.into(), range_end: end.into(), revision, ..Default::default() }
     }
 
-    fn response(count: i64) -> pb::RangeResponse {
+    fn message(count: i64) -> pb::RangeResponse {
         let kvs = vec![Default::default(); count as usize];
         pb::RangeResponse { count, kvs, ..Default::default() }
     }
 
+    fn response(count: i64) -> Bytes {
+        message(count).encode_to_vec().into()
+    }
+
     fn cached(cache: &Cache, request: &pb::RangeRequest) -> Option<i64> {
-        cache.get(request).unwrap().map(|response| response.count)
+        cache.get(request).unwrap().map(|bytes| pb::RangeResponse::decode(bytes).unwrap().count)
+    }
+
+    #[test]
+    fn leased_or_oversized_response_removes_the_earlier_one() {
+        let cache = Cache::default();
+        for (lease, value_bytes) in [(7, 1), (0, ENTRY_BYTES_MAX)] {
+            cache.begin_read().store(&request("a", "", 0), &response(1));
+            assert_eq!(cached(&cache, &request("a", "", 0)), Some(1));
+
+            let mut later = message(1);
+            later.kvs[0].lease = lease;
+            later.kvs[0].value = vec![0; value_bytes].into();
+            cache.begin_read().store(&request("a", "", 0), &later.encode_to_vec().into());
+            assert_eq!(cached(&cache, &request("a", "", 0)), None);
+        }
     }
 
     #[test]
@@ -435,9 +476,9 @@ mod tests {
     #[test]
     fn response_from_lagging_member_is_not_cached() {
         let cache = Cache::default();
-        let at = |revision| pb::RangeResponse {
-            header: Some(pb::ResponseHeader { revision, ..Default::default() }),
-            ..response(revision)
+        let at = |revision| {
+            let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+            Bytes::from(pb::RangeResponse { header, ..message(revision) }.encode_to_vec())
         };
 
         cache.record_write(10);

@@ -1,7 +1,7 @@
 //! Per-RPC helpers for the gRPC proxy: request metadata, deadlines and unary calls.
 
 use super::memory::{ReadAdmission, WriteAdmission};
-use super::response;
+use super::response::{self, Outgoing};
 use super::upstreams::{ResponseSize, Route, Upstreams};
 use api::wire::Message;
 use client::{Admission, Client};
@@ -89,13 +89,14 @@ impl CallContext {
         client
     }
 
-    /// Reserves memory for a response that may have come from a cache instead of the cluster.
+    /// Reserves memory for a response of `bytes` that may have come from a cache instead of the
+    /// cluster.
     ///
     /// # Errors
     /// As [`Admission::admit`].
-    pub fn admit(&self, response: &impl Message) -> Result<(), Status> {
+    pub fn admit(&self, bytes: usize) -> Result<(), Status> {
         let Some(admission) = &self.admission else { return Ok(()) };
-        admission.admit(response.encoded_len())
+        admission.admit(bytes)
     }
 
     /// Runs `future`.
@@ -138,14 +139,26 @@ impl<Q: Message + Clone + ResponseSize> UnaryCall<Q> {
         self,
         handler: impl Fn(CallContext, Q) -> F,
     ) -> Result<Response<Body>, Status> {
+        let handler = |context, request| {
+            let response = handler(context, request);
+            async { response.await.map(Outgoing::from) }
+        };
+        self.read_outgoing(handler).await
+    }
+
+    /// Like [`UnaryCall::read`], for a response that may already be encoded.
+    pub async fn read_outgoing<R: Message, F: Future<Output = Result<Outgoing<R>, Status>>>(
+        self,
+        handler: impl Fn(CallContext, Q) -> F,
+    ) -> Result<Response<Body>, Status> {
         let admission = ReadAdmission::new(&self.context.owner, EXEMPT_BYTES);
         let context = CallContext { admission: Some(admission.clone()), ..self.context };
 
         let message = loop {
             let attempt = async {
                 let message = Box::pin(handler(context.clone(), self.request.clone())).await?;
-                context.admit(&message)?;
-                Ok::<R, Status>(message)
+                context.admit(message.encoded_len())?;
+                Ok::<_, Status>(message)
             };
             match attempt.await {
                 Ok(message) => break message,
@@ -155,9 +168,7 @@ impl<Q: Message + Clone + ResponseSize> UnaryCall<Q> {
             context.until_deadline(admission.wait_for_memory()).await??;
         };
 
-        let is_gzip = self.reader.is_gzip();
-        let counted = admission.take().cover(response::encode(message, is_gzip).into())?;
-        Ok(response::unary(counted, is_gzip))
+        response::unary(message, admission.take(), self.reader.is_gzip())
     }
 
     /// Serves a call that must not be repeated. If there is no memory for the response, the
@@ -170,8 +181,6 @@ impl<Q: Message + Clone + ResponseSize> UnaryCall<Q> {
         let context = CallContext { admission: Some(admission.clone()), ..self.context };
         let message = Box::pin(handler(context, self.request)).await?;
 
-        let is_gzip = self.reader.is_gzip();
-        let counted = admission.take().cover(response::encode(message, is_gzip).into())?;
-        Ok(response::unary(counted, is_gzip))
+        response::unary(Outgoing::from(message), admission.take(), self.reader.is_gzip())
     }
 }

@@ -159,7 +159,7 @@ impl Services {
         match path {
             "/etcdserverpb.KV/Range" => {
                 let call = UnaryCall::receive(context, request).await?;
-                call.read(|context, range| kv.range(context, range)).await
+                call.read_outgoing(|context, range| kv.range(context, range)).await
             }
             "/etcdserverpb.KV/Put" => {
                 let call = UnaryCall::receive(context, request).await?;

@@ -3,11 +3,13 @@
 use super::cache::{Cache, covering_ranges};
 use super::call::CallContext;
 use super::locks::LockWrite;
+use super::response::Outgoing;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::{Leasing, Method, Namespace, Ordered};
 use parking_lot::Mutex;
 use pb::request_op::Request;
+use prost::Message as _;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
@@ -125,7 +127,7 @@ impl Kv {
         &self,
         context: CallContext,
         request: pb::RangeRequest,
-    ) -> Result<pb::RangeResponse, Status> {
+    ) -> Result<Outgoing<()>, Status> {
         let is_cacheable = self.is_cacheable(&context);
         if request.serializable && is_cacheable {
             let found = self.cache.get(&request).map_err(|e| {
@@ -133,37 +135,17 @@ impl Kv {
                 Status::from(client::Error::from_server_error(&e))
             })?;
             if let Some(response) = found {
-                context.admit(&response)?;
+                context.admit(response.len())?;
                 self.check_auth(&context).await?;
                 metrics::PROXY_HITS.add(1);
-                return Ok(response);
+                return Ok(Outgoing::encoded(response));
             }
             metrics::PROXY_MISSES.add(1);
         }
 
         // Register the read before sending it, so that the cache notices writes that race with it.
         let read = self.cache.begin_read();
-        let mut upstream_request = request.clone();
-        if let Some(namespace) = &self.namespace {
-            namespace.prefix_range(&mut upstream_request)?;
-        }
-
-        self.check_auth_leased(&context).await?;
-        let client = context.upstream_client();
-        let mut response = match (&self.leasing, &self.ordered) {
-            // A linearizable read through the key leasing cache is always current, so it skips the
-            // check that revisions never go backward.
-            (Some(leasing), _) if !upstream_request.serializable => {
-                leasing.with_client(client).range(upstream_request).await?
-            }
-            (_, Some(ordered)) => ordered.with_client(client).range(upstream_request).await?,
-            (Some(leasing), None) => leasing.with_client(client).range(upstream_request).await?,
-            (None, None) => client.send(upstream_request).await?,
-        };
-
-        if let Some(namespace) = &self.namespace {
-            namespace.unprefix_range(&mut response);
-        }
+        let response = self.fetch_range(&context, request.clone()).await?;
 
         if is_cacheable {
             read.store(&request, &response);
@@ -171,7 +153,38 @@ impl Kv {
         drop(read);
         self.update_cache_metric();
 
-        Ok(response)
+        Ok(Outgoing::encoded(response))
+    }
+
+    /// Returns the encoded response to `request` from the cluster, or from the leased keys.
+    async fn fetch_range(
+        &self,
+        context: &CallContext,
+        mut request: pb::RangeRequest,
+    ) -> Result<Bytes, Status> {
+        if let Some(namespace) = &self.namespace {
+            namespace.prefix_range(&mut request)?;
+        }
+
+        self.check_auth_leased(context).await?;
+        let client = context.upstream_client();
+        let mut response = match (&self.leasing, &self.ordered) {
+            // A linearizable read through the key leasing cache is always current, so it skips the
+            // check that revisions never go backward.
+            (Some(leasing), _) if !request.serializable => {
+                leasing.with_client(client).range(request).await?
+            }
+            (_, Some(ordered)) => ordered.with_client(client).range(request).await?,
+            (Some(leasing), None) => leasing.with_client(client).range(request).await?,
+            (None, None) if self.namespace.is_some() => client.send(request).await?,
+            // Nothing changes the response, so it need not be decoded.
+            (None, None) => return Ok(client.send_raw(request).await?),
+        };
+
+        if let Some(namespace) = &self.namespace {
+            namespace.unprefix_range(&mut response);
+        }
+        Ok(response.encode_to_vec().into())
     }
 
     pub async fn put(

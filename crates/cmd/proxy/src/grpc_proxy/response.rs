@@ -8,7 +8,7 @@ use api::wire::{self, Message};
 use bytes::Bytes;
 use grpc::Account;
 use grpc::handler::PREFIX_LEN;
-use grpc::memory::guarded;
+use grpc::memory::{Reservation, guarded};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
@@ -26,17 +26,25 @@ const BATCH_BYTES: usize = 16 << 10;
 /// Size in bytes up to which encoded fields are copied, because that is cheaper than another frame.
 const COPY_MAX: usize = 4 << 10;
 
-/// A message of a response stream.
+/// A message of a response.
 #[derive(Debug)]
 pub struct Outgoing<R> {
     pub message: R,
-    /// Further fields of the message, which are already encoded and counted.
+    /// Further fields of the message, which are already encoded. A stream expects them to be
+    /// counted.
     pub encoded_fields: Bytes,
 }
 
 impl<R> From<R> for Outgoing<R> {
     fn from(message: R) -> Outgoing<R> {
         Outgoing { message, encoded_fields: Bytes::new() }
+    }
+}
+
+impl Outgoing<()> {
+    /// Wraps a message that is already encoded.
+    pub fn encoded(encoded_fields: Bytes) -> Outgoing<()> {
+        Outgoing { message: (), encoded_fields }
     }
 }
 
@@ -81,17 +89,24 @@ pub fn prefix(is_compressed: bool, length: usize) -> [u8; PREFIX_LEN] {
     prefix
 }
 
-/// Encodes a message with its gRPC prefix.
-pub fn encode(message: impl Message, is_gzip: bool) -> Vec<u8> {
-    let mut encoded = Vec::new();
-    Outgoing::from(message).append_to(&mut encoded, is_gzip);
-    encoded
-}
+/// Returns a successful response with one message, which `memory` covers until it has been sent.
+///
+/// # Errors
+/// As [`Reservation::cover`].
+pub fn unary(
+    message: Outgoing<impl Message>,
+    memory: Reservation,
+    is_gzip: bool,
+) -> Result<Response<Body>, Status> {
+    let mut head = Vec::new();
+    let parts = match message.append_to(&mut head, is_gzip) {
+        Some(fields) => [Some(head.into()), Some(memory.cover(fields)?)],
+        None => [Some(memory.cover(head.into())?), None],
+    };
 
-/// Returns a successful response with one message from [`encode`].
-pub fn unary(encoded: Bytes, is_gzip: bool) -> Response<Body> {
-    let frames = [Ok(Frame::data(encoded)), trailers(&Status::ok(""))];
-    with_frames(tokio_stream::iter(frames), is_gzip)
+    let data = parts.into_iter().flatten().map(|part| Ok(Frame::data(part)));
+    let frames = data.chain([trailers(&Status::ok(""))]);
+    Ok(with_frames(tokio_stream::iter(frames), is_gzip))
 }
 
 /// Returns a response that sends `messages` up to their end or their first error. Unsent frames are

@@ -119,7 +119,7 @@ async fn unprefix_chunks(
         }
 
         let encoded_fields = admission.take().cover(chunk.encode_to_vec().into())?;
-        slot.send(Outgoing { message: (), encoded_fields });
+        slot.send(Outgoing::encoded(encoded_fields));
     }
     Ok(())
 }
