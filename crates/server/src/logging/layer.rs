@@ -6,6 +6,7 @@ use serde_json::{Map, Value};
 use std::fmt::Debug;
 use std::sync::Arc;
 use tracing::field::{Field, Visit};
+use tracing::level_filters::LevelFilter;
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
@@ -22,6 +23,11 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
             .any(|library| metadata.target().starts_with(library));
 
         metadata.is_event() && !is_internal && super::enabled(level(*metadata.level()))
+    }
+
+    /// Lets h2 skip its many trace points without reading the state of each.
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        (!super::enabled(Level::Debug)).then_some(LevelFilter::INFO)
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
