@@ -639,6 +639,18 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
         self.root.summary_between(Some(from), to)
     }
 
+    /// Returns the greatest key.
+    pub fn last_key(&self) -> Option<&K::Key> {
+        let mut node = &*self.root;
+        loop {
+            let last = node.len().checked_sub(1)?;
+            match node {
+                Node::Leaf(leaf) => return Some(leaf.keys.get(last)),
+                Node::Inner(inner) => node = inner.children.get(last),
+            }
+        }
+    }
+
     /// Returns the entry with the greatest key at or below `key`.
     pub fn floor(&self, key: &K::Key) -> Option<(&K::Key, &V)> {
         self.root.floor(key)
@@ -733,6 +745,7 @@ mod tests {
             }
 
             assert_eq!(tree.len, map.len());
+            assert_eq!(tree.last_key(), map.keys().next_back());
             if step % 997 == 0 {
                 let at = draw(3000);
                 assert!(tree.range_from(&at).eq(map.range(at..)));

@@ -2,6 +2,7 @@
 //! is applied or a read is served. An operation inside a txn needs the same permissions as on its
 //! own.
 
+use super::intervals::point_end;
 use super::{AccessType, Auth, AuthInfo};
 use crate::applied::Applied;
 use api::LeaseId;
@@ -137,9 +138,76 @@ impl Applied {
         }
         let Some(lease) = self.leases.get(&id) else { return Ok(()) };
 
+        // Every put on the lease is checked, so avoid visiting its keys if the user has access to
+        // the whole range that they span. No range can begin with the empty key.
+        if let Some((first @ [_, ..], _)) = lease.keys.iter().next()
+            && let Some(last) = lease.keys.last_key()
+            && self.auth.check(auth_info, first, &point_end(last), access).is_ok()
+        {
+            return Ok(());
+        }
+
         for (key, _) in lease.keys.iter() {
             self.auth.check(auth_info, key, &[], access)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tree::ITER_STEPS;
+    use crate::{Options, Store};
+    use api::pb::authpb::{Permission, Role, User, permission::Type};
+    use disk::{SimDisk, SimOptions};
+    use std::path::Path;
+    use std::sync::Arc;
+
+    /// Returns the result of checking a lease with the keys `k000` to `k999` for a user who may
+    /// write `ranges`, and the number of keys that the check has visited.
+    fn check(ranges: &[(&'static str, &'static str)]) -> (CheckResult, usize) {
+        let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
+        let mut store = Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
+        store.state.leases.insert(&LeaseId(7), Default::default());
+        for n in 0..1000 {
+            store.move_key(format!("k{n:03}").as_bytes(), LeaseId::NONE, LeaseId(7));
+        }
+
+        let permission = |&(key, end): &(&'static str, &'static str)| Permission {
+            perm_type: Type::Write as i32,
+            key: key.into(),
+            range_end: end.into(),
+        };
+        let role =
+            Role { name: "r".into(), key_permission: ranges.iter().map(permission).collect() };
+        let user = User { name: "u".into(), roles: vec!["r".into()], ..User::default() };
+        store.state.auth = Auth {
+            enabled: true,
+            users: Arc::new([("u".into(), user.into())].into()),
+            roles: Arc::new([("r".into(), role.into())].into()),
+            range_perms: Arc::new([("u".into(), Arc::default())].into()),
+            ..Auth::default()
+        };
+
+        ITER_STEPS.set(0);
+        let caller = AuthInfo { user: "u".into(), revision: 1 };
+        let result = store.state.check_lease(&caller, LeaseId(7), AccessType::Write);
+        (result, ITER_STEPS.get())
+    }
+
+    #[test]
+    fn lease_within_a_permitted_range_is_checked_without_visiting_its_keys() {
+        assert_eq!(check(&[("k", "l")]), (Ok(()), 1));
+        assert_eq!(check(&[("k", "k5"), ("k5", "\0")]), (Ok(()), 1));
+    }
+
+    #[test]
+    fn gap_in_the_permissions_denies_a_lease_only_if_it_has_a_key() {
+        let denied = Err(api::Error::PermissionDenied);
+        assert_eq!(check(&[("k", "k499x"), ("k500", "l")]).0, Ok(()));
+        assert_eq!(check(&[("k", "k499"), ("k500", "l")]).0, denied);
+        assert_eq!(check(&[("k", "k999")]).0, denied);
+        assert_eq!(check(&[("k001", "l")]).0, denied);
     }
 }
