@@ -153,7 +153,7 @@ impl CertStore {
     ///
     /// # Errors
     /// Fails if the check hangs and a revocation list is configured.
-    pub(crate) async fn refresh(&self) -> Result<(), String> {
+    pub async fn refresh(&self) -> Result<(), String> {
         let Some(reloader) = self.reloader.lock().clone() else { return Ok(()) };
 
         if !self.is_check_hung() {

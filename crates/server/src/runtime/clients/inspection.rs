@@ -30,10 +30,13 @@ use tokio::time::timeout;
 const PART_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time allowed for connecting to a peer and inspecting it.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time allowed for loading changed TLS files before the clients are listed.
+const RELOAD_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time for which a result is reused, which bounds the work that callers can cause.
 const REUSE: Duration = Duration::from_millis(500);
 
-/// A value that at most one task computes at a time, and that is then reused for [`REUSE`].
+/// A value that at most one task computes at a time, and that is then reused for [`REUSE`] by
+/// callers with the same version of its inputs.
 #[derive(Default)]
 struct Cached<T>(tokio::sync::Mutex<CacheState<T>>);
 
@@ -42,22 +45,31 @@ enum CacheState<T> {
     #[default]
     Empty,
     Started(Instant),
-    Computed(Instant, T),
+    Computed {
+        at: Instant,
+        version: u64,
+        value: T,
+    },
 }
 
 impl<T: Clone> Cached<T> {
-    async fn get(&self, compute: impl Future<Output = T>) -> T {
+    async fn get(&self, current: u64, compute: impl Future<Output = T>) -> T {
         let mut state = self.0.lock().await;
         match *state {
-            CacheState::Computed(at, ref value) if at.elapsed() < REUSE => return value.clone(),
+            CacheState::Computed { at, version, ref value }
+                if version == current && at.elapsed() < REUSE =>
+            {
+                return value.clone();
+            }
             // The previous caller has disconnected, which must not allow more work.
             CacheState::Started(at) => tokio::time::sleep_until((at + REUSE).into()).await,
-            CacheState::Computed(..) | CacheState::Empty => {}
+            CacheState::Computed { .. } | CacheState::Empty => {}
         }
 
         *state = CacheState::Started(Instant::now());
         let value = compute.await;
-        *state = CacheState::Computed(Instant::now(), value.clone());
+        *state =
+            CacheState::Computed { at: Instant::now(), version: current, value: value.clone() };
         value
     }
 }
@@ -95,25 +107,39 @@ impl Inspector {
 
 /// Inspects the local member.
 pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
-    let probes = handler.inspector.probes.get(probe_peers(handler));
+    let probes = handler.inspector.probes.get(0, probe_peers(handler));
     let details = async { if with_details { Some(details(handler).await) } else { None } };
     let relocation = timeout(PART_TIMEOUT, relocation(handler));
     let registry = handler.shared.clients.clone();
-    let clients = clients(&handler.inspector.clients, move || registry.report());
+    let clients = async {
+        let version = client_tls_version(&handler.shared).await;
+        clients(&handler.inspector.clients, version, move || registry.report()).await
+    };
     let (peers, details, relocation, clients) = tokio::join!(probes, details, relocation, clients);
 
     let relocation = relocation.ok().flatten();
     Inspection { details, relocation, clients, ..handler.shared.journal.report(peers) }
 }
 
-/// Runs `report` on another thread, unless `cache` has its result. Returns `None` after
-/// [`PART_TIMEOUT`], or if the member stops first.
+/// Loads any changes to the TLS files for clients, and returns the number of reloads. A report must
+/// not describe a CA that an operator has just replaced.
+async fn client_tls_version(shared: &Shared) -> u64 {
+    let Some(store) = &shared.credentials.clients else { return 0 };
+
+    // If the file system hangs, handshakes keep the loaded files too.
+    let _ = timeout(RELOAD_TIMEOUT, store.refresh()).await;
+    store.reloads()
+}
+
+/// Runs `report` on another thread, unless `cache` has its result for `version`. Returns `None`
+/// after [`PART_TIMEOUT`], or if the member stops first.
 async fn clients(
     cache: &Cached<Option<ClientReport>>,
+    version: u64,
     report: impl FnOnce() -> ClientReport + Send + 'static,
 ) -> Option<ClientReport> {
     let compute = async { tokio::task::spawn_blocking(report).await.ok() };
-    timeout(PART_TIMEOUT, cache.get(compute)).await.ok().flatten()
+    timeout(PART_TIMEOUT, cache.get(version, compute)).await.ok().flatten()
 }
 
 async fn relocation(handler: &Handler) -> Option<Relocation> {
@@ -160,7 +186,8 @@ pub async fn for_peer(inspector: &Inspector, shared: &Shared) -> Result<Bytes, E
 
     let handler = inspector.handler.get().and_then(Weak::upgrade).ok_or(Error::Stopped)?;
     let encode = async { of_self(&handler, true).await.encode_to_vec().into() };
-    Ok(inspector.for_peers.get(encode).await)
+    let version = client_tls_version(shared).await;
+    Ok(inspector.for_peers.get(version, encode).await)
 }
 
 async fn details(handler: &Handler) -> InspectionDetails {
@@ -234,6 +261,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn result_is_not_reused_after_its_inputs_have_changed() {
+        let cache = Cached::default();
+        assert_eq!(cache.get(0, async { "accepted" }).await, "accepted");
+        assert_eq!(cache.get(1, async { "refused" }).await, "refused");
+    }
+
+    #[tokio::test]
     async fn stalled_client_report_is_left_out() {
         let (release, released) = std::sync::mpsc::channel::<()>();
         let stalled = move || {
@@ -241,7 +275,7 @@ mod tests {
             ClientReport::default()
         };
 
-        let report = timeout(PART_TIMEOUT * 30, clients(&Cached::default(), stalled)).await;
+        let report = timeout(PART_TIMEOUT * 30, clients(&Cached::default(), 0, stalled)).await;
         drop(release);
         assert_eq!(report, Ok(None));
     }
