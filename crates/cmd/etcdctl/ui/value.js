@@ -127,7 +127,7 @@ export function History({ name, revision, reveal, onReveal, linkTo }) {
   const pages = usePages("history", { key: name, revision, reveal });
   const entry = (kv, n) => {
     if (kv.isDelete)
-      return html`<article key=${kv.modRevision}>
+      return html`<article key=${n}>
         <h3>Revision ${kv.modRevision}<span class="critical">deleted</span></h3>
       </article>`;
 
@@ -137,7 +137,7 @@ export function History({ name, revision, reveal, onReveal, linkTo }) {
     let content = html`<${Diff} before=${before} after=${kv.value} />`;
     if (before === undefined) content = html`<${Value} value=${kv.value} />`;
     if (before === null || kv.value === null) content = html`<${Hidden} onReveal=${onReveal} />`;
-    return html` <article key=${kv.modRevision}>
+    return html` <article key=${n}>
       <h3>
         Revision ${kv.modRevision}<span class="muted"
           >${kv.version === "1" ? "created" : `version ${kv.version}`}, ${size(kv.size)}</span

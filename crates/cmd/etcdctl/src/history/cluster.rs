@@ -6,7 +6,6 @@
 //! start to its current revision, so those searches go back in growing steps, and have a limit.
 
 use api::Revision;
-use api::pb::etcdserverpb::watch_create_request::FilterType;
 use api::pb::etcdserverpb::{RangeResponse, WatchCreateRequest, WatchResponse};
 use archive::restore::{KeyChange, KeyQuery};
 use client::{Client, Error, KeyValue, Watch};
@@ -46,16 +45,6 @@ pub struct Found {
     /// The first revision of the range.
     pub first: Revision,
     pub end: End,
-}
-
-/// The last change of a key at or before a revision.
-#[derive(Debug)]
-pub enum Step {
-    Change(KeyChange),
-    /// That revision has been compacted.
-    Compacted,
-    /// The key has not existed since this revision, and the search has ended there.
-    AbsentSince(Revision),
 }
 
 pub struct Reader<'a> {
@@ -107,7 +96,7 @@ impl Reader<'_> {
     /// Returns the changes of a key in the last revision up to `last` that has any. There can be
     /// several, because a transaction can put a key and delete a range that contains it. The result
     /// ends with [`End::Limit`] if the caller can go further back.
-    async fn last_revision(
+    pub async fn last_revision(
         &self,
         query: &KeyQuery,
         last: Revision,
@@ -160,28 +149,6 @@ impl Reader<'_> {
             Err(e) if e.is(&api::Error::Compacted) => Ok(None),
             response => response.map(Some),
         }
-    }
-
-    /// Returns the last change of `key` up to `revision`, or up to now if that is 0.
-    pub async fn step(&self, key: &[u8], revision: Revision) -> Result<Step, Error> {
-        let Some(mut response) = self.read(key, revision).await? else {
-            return Ok(Step::Compacted);
-        };
-        if let Some(kv) = response.kvs.pop() {
-            return Ok(Step::Change(KeyChange::new(kv, true)));
-        }
-
-        let current = Revision(response.revision());
-        let last = if revision.0 > 0 { revision } else { current };
-        let deletions = WatchCreateRequest {
-            key: key.to_vec().into(),
-            filters: vec![FilterType::Noput as i32],
-            ..Default::default()
-        };
-        let query = KeyQuery { wanted: 1, ..KeyQuery::default() };
-        let Found { changes, first, .. } = self.search(deletions, &query, last, current).await?;
-
-        Ok(changes.into_iter().next().map_or(Step::AbsentSince(first), Step::Change))
     }
 
     fn end_at_oldest(&self) -> End {

@@ -3,10 +3,11 @@
 use super::action::{Base64, Decimal, Read, Scan, base64};
 use super::secrets::may_be_secret;
 use super::{Console, Failure};
-use crate::history::cluster::{MAX_REVISIONS, Reader, Step, next_response};
+use crate::history::cluster::{End, MAX_REVISIONS, Reader, next_response};
 use api::Revision;
 use api::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
 use api::usage::directory;
+use archive::restore::{KeyChange, KeyQuery};
 use client::{Branch, Client, Compare, Event, EventType, KeyValue, Op, Ops, Request, prefix_end};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::StatusCode;
@@ -178,32 +179,32 @@ pub async fn history(
         oldest: Revision(1),
     };
 
-    let Decimal(first) = from.unwrap_or(read.revision);
-    let mut next = Some(first);
-    let mut items = Vec::new();
-    while let Some(revision) = next
-        && items.len() < HISTORY_PAGE
-    {
-        let change = match reader.step(key, Revision(revision)).await? {
-            Step::Change(change) => change,
-            Step::Compacted => return Ok(json!({"items": items, "compacted": true})),
-            Step::AbsentSince(start) => {
-                return Ok(json!({"items": items, "absentSince": start.to_string()}));
-            }
-        };
+    let query = KeyQuery { key: key.to_vec().into(), keeps_values: true, ..KeyQuery::default() };
+    let describe = |change: &KeyChange| match change.is_delete() {
+        true => json!({"isDelete": true, "modRevision": change.revision().to_string()}),
+        false => key_value(&change.kv, read),
+    };
 
-        let kv = &change.kv;
-        items.push(match change.is_delete() {
-            true => json!({"isDelete": true, "modRevision": kv.mod_revision.to_string()}),
-            false => key_value(kv, read),
-        });
-        next = (kv.mod_revision > 1).then_some(kv.mod_revision - 1);
-        if kv.version == 1 {
-            break;
+    let current = Revision(console.read(key).count_only().await?.revision());
+    let Decimal(requested) = from.unwrap_or(read.revision);
+    let mut last = if requested > 0 { Revision(requested) } else { current };
+    let mut items = Vec::new();
+    loop {
+        let found = reader.last_revision(&query, last, current).await?;
+        items.extend(found.changes.iter().map(describe));
+
+        let is_absent = found.changes.is_empty() && found.first <= last;
+        match found.end {
+            End::Limit => last = found.first - 1,
+            End::Compacted if !is_absent => return Ok(json!({"items": items, "compacted": true})),
+            _ => return Ok(json!({"items": items, "absentSince": found.first.to_string()})),
+        }
+
+        let is_creation = found.changes.last().is_some_and(|change| change.kv.version == 1);
+        if is_creation || items.len() >= HISTORY_PAGE {
+            return Ok(json!({"items": items, "next": last.to_string()}));
         }
     }
-
-    Ok(json!({"items": items, "next": next.map(|revision| revision.to_string())}))
 }
 
 /// Streams the changes of a key or prefix, newest first in each update, without values. An

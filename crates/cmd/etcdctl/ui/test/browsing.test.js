@@ -1,7 +1,7 @@
 // Histories, searches and sizes are complete and current, or say that they are not.
 import assert from "node:assert/strict";
 import { setUp, test } from "./cases.js";
-import { PROGRAMS, REFERENCE, openPage, startCluster, startConsole } from "./harness.js";
+import { PROGRAMS, REFERENCE, openPage, run, startCluster, startConsole } from "./harness.js";
 
 for (const [server, programs] of [
   ["oxetcd", PROGRAMS],
@@ -38,11 +38,27 @@ for (const [server, programs] of [
       await see(/^third$/, "Selection");
       await press("History");
       await press("Look further back");
-      await see("Revisions before 5 are compacted");
+      await see("Older revisions have been compacted.");
     },
     !programs && "OXETCD_REFERENCE",
   );
 }
+
+test("a history has both changes that one transaction makes to a key", async () => {
+  const { members, page, see, press, openKey } = await setUp({ k: "first" });
+  for (const writes of ["del k --from-key\nput k second", "put k third\ndel k --from-key"]) {
+    run(`${PROGRAMS}/etcdctl`, [`--endpoints=${members[0].url}`, "txn"], `\n${writes}\n\n\n`);
+  }
+
+  await openKey("k");
+  await press("History");
+  await see("may have existed before");
+  const headings = await page.locator("article h3").allTextContents();
+  assert.deepEqual(
+    headings.map((text) => text.match(/\d+(deleted|created|version)/)[0]),
+    ["4deleted", "4version", "3created", "3deleted", "2created"],
+  );
+});
 
 test("Enter repeats an unchanged search", async () => {
   const { ctl, page, see, go } = await setUp({ "match/1": "v" });
