@@ -1,10 +1,13 @@
 //! Merges the members' reports from the Usage service, for `top` and the web console.
 
 use crate::doctor::Member;
-use api::pb::oxetcdpb::{ActivityResponse, LaggingWatcher, SlowRequest, Traffic};
+use api::pb::oxetcdpb::{ActivityResponse, LaggingWatcher, PrefixSize, SlowRequest, Traffic};
 use api::usage::ROWS_MAX;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use member::activity::REQUEST_BYTES;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The traffic of a client or prefix, per second.
@@ -24,6 +27,64 @@ pub struct Usage<'a> {
     pub prefixes: Vec<(&'a Bytes, Rates)>,
     pub watchers: Vec<(String, &'a LaggingWatcher)>,
     pub slow: Vec<(String, &'a SlowRequest)>,
+}
+
+impl Usage<'_> {
+    /// Returns the report as `top -w json` and the console receive it.
+    pub fn to_json(&self) -> Value {
+        let traffic = |(name, rates): &(&Bytes, Rates)| {
+            json!({
+                "name": String::from_utf8_lossy(name),
+                "key": STANDARD.encode(name),
+                "requestsPerSecond": rates.requests,
+                "receivedBytesPerSecond": rates.received_bytes,
+                "sentBytesPerSecond": rates.sent_bytes,
+            })
+        };
+        let watcher = |(member, watcher): &(String, &LaggingWatcher)| {
+            json!({
+                "member": member,
+                "client": watcher.client,
+                "name": String::from_utf8_lossy(&watcher.key),
+                "key": STANDARD.encode(&watcher.key),
+                "revisionsBehind": watcher.revisions_behind,
+                "watchers": watcher.watchers,
+                "isBlocked": watcher.is_blocked,
+            })
+        };
+        let slow = |(member, call): &(String, &SlowRequest)| {
+            json!({
+                "member": member,
+                "client": call.client,
+                "method": call.method,
+                "request": call.request,
+                "durationMs": call.duration_ms,
+                "ageMs": call.age_ms,
+                "sentBytes": call.sent_bytes,
+            })
+        };
+
+        json!({
+            "missing": self.missing,
+            "busiestClients": Value::from_iter(self.clients.iter().map(traffic)),
+            "busiestPrefixes": Value::from_iter(self.prefixes.iter().map(traffic)),
+            "laggingWatchers": Value::from_iter(self.watchers.iter().map(watcher)),
+            "slowRequests": Value::from_iter(self.slow.iter().map(slow)),
+        })
+    }
+}
+
+/// Returns a prefix or a key with its sizes, as `du`, `top` and the console describe it.
+pub fn size_to_json(size: &PrefixSize) -> Value {
+    json!({
+        "name": String::from_utf8_lossy(&size.name),
+        "key": STANDARD.encode(&size.name),
+        "isKey": size.is_key,
+        "isCut": size.is_cut,
+        "keys": size.keys,
+        "bytes": size.bytes,
+        "historyBytes": size.history_bytes,
+    })
 }
 
 /// Returns the members that sent a report.

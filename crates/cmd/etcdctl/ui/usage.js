@@ -17,7 +17,7 @@ import {
 
 const isPrefix = (name) => atob(name).endsWith("/");
 
-/** Adds a row without a name for what `children` leave of `total`, since only the largest are sent. */
+/** Adds a row without a key for what `children` leave of `total`, since only the largest are sent. */
 function withOthers({ total, children }) {
   const rest = (field) => children.reduce((left, child) => left - child[field], total[field]);
   const others = { keys: rest("keys"), bytes: rest("bytes"), historyBytes: rest("historyBytes") };
@@ -34,11 +34,11 @@ function Storage({ prefix }) {
       .replace(/^\/$/, ""),
   );
   const columns = {
-    Name: ({ name }) => {
-      if (name === undefined) return html`<span class="muted">All others</span>`;
-      return isPrefix(name) && name !== prefix
-        ? html`<a class="key" href=${link("usage", { prefix: name })}>${showKey(name)}</a>`
-        : html`<${KeyLink} name=${name} />`;
+    Name: ({ key }) => {
+      if (key === undefined) return html`<span class="muted">All others</span>`;
+      return isPrefix(key) && key !== prefix
+        ? html`<a class="key" href=${link("usage", { prefix: key })}>${showKey(key)}</a>`
+        : html`<${KeyLink} name=${key} />`;
     },
     Share: (row) => html`<${Bar} solid=${row.bytes / stored} pale=${row.historyBytes / stored} />`,
     ">Keys": (row) => count(row.keys),
@@ -76,16 +76,16 @@ const Limits = ({ rows }) =>
   rows.length > 0 && html`<${Card} title="Limits"><${Table} rows=${rows} columns=${LIMITS} /><//>`;
 
 const TRAFFIC = {
-  ">Requests/s": (row) => count(row.requests),
-  ">Received/s": (row) => size(row.receivedBytes),
-  ">Sent/s": (row) => size(row.sentBytes),
+  ">Requests/s": (row) => count(row.requestsPerSecond),
+  ">Received/s": (row) => size(row.receivedBytesPerSecond),
+  ">Sent/s": (row) => size(row.sentBytesPerSecond),
 };
 const CLIENTS = {
-  Client: ({ name }) => html`<span class="key">${showKey(name)}</span>`,
+  Client: ({ key }) => html`<span class="key">${showKey(key)}</span>`,
   ...TRAFFIC,
 };
 const PREFIXES = {
-  Prefix: ({ name }) => html`<${KeyLink} name=${name} isPrefix=${isPrefix(name)} />`,
+  Prefix: ({ key }) => html`<${KeyLink} name=${key} isPrefix=${isPrefix(key)} />`,
   ...TRAFFIC,
 };
 const WATCHERS = {
@@ -115,19 +115,19 @@ export function Usage({ cluster: { usage }, parameters: { prefix = "" } }) {
       <${Limits} rows=${usage.limits} />
       <${Storage} prefix=${prefix} />
       <div class="columns">
-        <${Card} title="Busiest clients" note="without status polls"
-          ><${Table} rows=${usage.clients} columns=${CLIENTS} empty=${idle}
+        <${Card} title="Busiest clients" note="without this console's polls"
+          ><${Table} rows=${usage.busiestClients} columns=${CLIENTS} empty=${idle}
         /><//>
         <${Card} title="Busiest prefixes"
-          ><${Table} rows=${usage.prefixes} columns=${PREFIXES} empty=${idle}
+          ><${Table} rows=${usage.busiestPrefixes} columns=${PREFIXES} empty=${idle}
         /><//>
       </div>
       <${Card} title="Lagging watchers"
-        ><${Table} rows=${usage.watchers} columns=${WATCHERS} empty="All watchers are up to date."
+        ><${Table} rows=${usage.laggingWatchers} columns=${WATCHERS} empty="All watchers are up to date."
       /><//>
       <${Card} title="Slow requests"
         ><${Table}
-          rows=${usage.slow}
+          rows=${usage.slowRequests}
           columns=${SLOW}
           empty="No request has exceeded --warning-unary-request-duration."
       /><//>

@@ -59,18 +59,18 @@ async fn du_rows_add_up_to_the_total_at_any_depth() {
     for depth in 1..=4 {
         let report = du(&etcdctl, &format!("--depth {depth}"));
         let rows = report["rows"].as_array().unwrap().iter().chain([&report["others"]]);
-        for field in ["keys", "bytes", "history_bytes"] {
+        for field in ["keys", "bytes", "historyBytes"] {
             let sum: u64 = rows.clone().filter_map(|row| row[field].as_u64()).sum();
             assert_eq!(sum, report["total"][field], "{field} at depth {depth}");
         }
         assert_eq!(report["total"]["keys"], TENANTS * KEYS_PER_TENANT + 1);
-        assert_eq!(names(&report["largest_keys"])[..3], ["/blob/a/b", "gone", "/app/59/00"]);
+        assert_eq!(names(&report["largestKeys"])[..3], ["/blob/a/b", "gone", "/app/59/00"]);
     }
 
     let top = du(&etcdctl, "");
     assert_eq!(names(&top["rows"]), ["/app/", "/blob/", "gone"]);
     let thousands = |field: &str| top["rows"][1][field].as_u64().unwrap() / 1000;
-    assert_eq!((thousands("bytes"), thousands("history_bytes")), (4, 5));
+    assert_eq!((thousands("bytes"), thousands("historyBytes")), (4, 5));
 
     let text = etcdctl.ok("du --depth 2");
     for part in ["HISTORY", "  /app/59/\n", "(12 more)", "(total at revision 65)", "gone (deleted)"]
@@ -78,7 +78,7 @@ async fn du_rows_add_up_to_the_total_at_any_depth() {
         assert!(text.contains(part), "no {part:?} in:\n{text}");
     }
     assert_eq!(du(&etcdctl, "/app/")["others"]["rows"], 10);
-    assert_eq!(du(&etcdctl, "/none")["total"], json!({"keys": 0, "bytes": 0, "history_bytes": 0}));
+    assert_eq!(du(&etcdctl, "/none")["total"], json!({"keys": 0, "bytes": 0, "historyBytes": 0}));
 
     assert!(etcdctl.ok("du gone --hex").contains(r"\x67\x6f\x6e\x65 (deleted)"));
 
@@ -133,7 +133,7 @@ async fn du_of_a_go_member_has_the_current_bytes_and_no_history() {
     let mut expected = du(&oxetcd, "--depth 2");
     let paged = du(&etcdctl, "--depth 2");
     assert_eq!(paged["source"], "ranges");
-    assert_eq!(paged["total"]["history_bytes"], Value::Null);
+    assert_eq!(paged["total"]["historyBytes"], Value::Null);
     for field in ["keys", "bytes"] {
         assert_eq!(paged["total"][field], expected["total"][field]);
     }

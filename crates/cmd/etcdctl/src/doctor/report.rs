@@ -3,6 +3,7 @@
 use super::{Diagnostics, Finding, Member, Severity, availability, event_log};
 use crate::output::Object;
 use crate::text::{self, masked};
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Number of events that the text shows after a critical finding.
@@ -46,6 +47,18 @@ impl Finding {
     pub fn headline(&self) -> String {
         let separator = if self.member.is_empty() { "" } else { ": " };
         masked(&format!("{}: {}{separator}{}", self.check, self.member, self.problem))
+    }
+
+    /// Returns the finding as `-w json` and the console receive it.
+    pub fn to_json(&self) -> Value {
+        json!({
+            "severity": self.severity.name(),
+            "check": self.check,
+            "member": self.member,
+            "problem": self.problem,
+            "remedy": self.remedy,
+            "commands": self.commands(),
+        })
     }
 
     /// Returns the etcdctl commands in the remedy, where punctuation must follow each.
@@ -150,22 +163,11 @@ fn json(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
     Object::default()
         .text("availability", &sentence)
         .raw("members", &list(diagnostics.members.iter().map(member_json).collect()))
-        .raw("findings", &list(findings.iter().map(finding_json).collect()))
+        .raw("findings", &Value::from_iter(findings.iter().map(Finding::to_json)).to_string())
         .raw("events", &list(events.iter().map(|entry| entry.to_json().to_string()).collect()))
         .number("critical", count(findings, Severity::Critical))
         .number("warnings", count(findings, Severity::Warning))
         .number("notes", count(findings, Severity::Note))
-        .finish()
-}
-
-fn finding_json(finding: &Finding) -> String {
-    Object::default()
-        .text("severity", finding.severity.name())
-        .text("check", finding.check)
-        .text("member", &finding.member)
-        .text("problem", &finding.problem)
-        .text("remedy", &finding.remedy)
-        .raw("commands", &serde_json::Value::from(finding.commands()).to_string())
         .finish()
 }
 

@@ -1,9 +1,8 @@
 //! The output of `du`.
 
 use crate::text::{aligned, escaped};
+use crate::usage::size_to_json;
 use api::pb::oxetcdpb::{PrefixSize, SizeResponse};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use gocompat::format_bytes;
 use serde_json::{Value, json};
 
@@ -110,21 +109,20 @@ impl Report {
             "rows": Value::from_iter(self.sizes.children.iter().map(|row| self.row(row))),
             "others": others,
             "total": self.amounts(&self.total()),
-            "largest_keys": Value::from_iter(self.sizes.largest_keys.iter().map(|key| self.row(key))),
+            "largestKeys": Value::from_iter(self.sizes.largest_keys.iter().map(|key| self.row(key))),
         })
     }
 
     fn amounts(&self, size: &PrefixSize) -> Value {
         let history_bytes = self.has_history().then_some(size.history_bytes);
-        json!({"keys": size.keys, "bytes": size.bytes, "history_bytes": history_bytes})
+        json!({"keys": size.keys, "bytes": size.bytes, "historyBytes": history_bytes})
     }
 
     fn row(&self, size: &PrefixSize) -> Value {
-        let mut row = self.amounts(size);
-        row["name"] = String::from_utf8_lossy(&size.name).into();
-        row["key"] = STANDARD.encode(&size.name).into();
-        row["is_key"] = size.is_key.into();
-        row["is_cut"] = size.is_cut.into();
+        let mut row = size_to_json(size);
+        if !self.has_history() {
+            row["historyBytes"] = Value::Null;
+        }
         row
     }
 }

@@ -4,9 +4,8 @@ use super::Sample;
 use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, event_log};
 use crate::limits;
 use crate::metrics::Interval;
-use crate::usage::{self, Rates, Usage};
-use api::pb::oxetcdpb::{LaggingWatcher, PrefixSize, SlowRequest};
-use bytes::Bytes;
+use crate::usage;
+use api::pb::oxetcdpb::PrefixSize;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -22,7 +21,13 @@ pub fn render(now: &Sample, before: Option<&Sample>, sizes: Option<&[PrefixSize]
     let rows = members.iter().map(|m| member(m, m.since(earlier, elapsed).as_ref()));
 
     let usage = usage::merge(members).map(|merged| match merged {
-        Ok(usage) => describe_usage(&usage, sizes),
+        Ok(usage) => {
+            let mut usage = usage.to_json();
+            let largest =
+                sizes.map(|sizes| Value::from_iter(sizes.iter().map(usage::size_to_json)));
+            usage["largestPrefixes"] = largest.into();
+            usage
+        }
         Err(denied) => json!({"error": denied}),
     });
     let leader = diagnostics.leader().map(|(id, _)| diagnostics.name_of(id));
@@ -34,7 +39,7 @@ pub fn render(now: &Sample, before: Option<&Sample>, sizes: Option<&[PrefixSize]
         "alarms": diagnostics.has_status().then(|| Value::from_iter(diagnostics.alarm_types())),
         "backup": backup(diagnostics),
         "leases": now.leases,
-        "findings": Value::from_iter(problems.iter().map(finding)),
+        "findings": Value::from_iter(problems.iter().map(Finding::to_json)),
         "members": Value::from_iter(rows),
         "events": Value::from_iter(event_log::merge(members).iter().map(|entry| entry.to_json())),
         "limits": has_limits.then(|| Value::from_iter(limits::merge(members).iter().map(limits::to_json))),
@@ -50,17 +55,6 @@ fn backup(diagnostics: &Diagnostics) -> Option<Value> {
         BackupState::Restorable { age_s, .. } => {
             json!({"state": "restorable", "ageSeconds": age_s})
         }
-    })
-}
-
-fn finding(finding: &Finding) -> Value {
-    json!({
-        "severity": finding.severity.name(),
-        "check": finding.check,
-        "member": finding.member,
-        "problem": finding.problem,
-        "remedy": finding.remedy,
-        "commands": finding.commands(),
     })
 }
 
@@ -88,52 +82,5 @@ fn member(member: &Member, interval: Option<&Interval<'_>>) -> Value {
         "failuresPerSecond": interval.and_then(Interval::failure_rate),
         "walFsyncSeconds": interval.and_then(Interval::sync_latency),
         "peerRoundTripSeconds": round_trip,
-    })
-}
-
-fn describe_usage(usage: &Usage<'_>, sizes: Option<&[PrefixSize]>) -> Value {
-    let traffic = |(name, rates): &(&Bytes, Rates)| {
-        json!({
-            "name": String::from_utf8_lossy(name),
-            "requestsPerSecond": rates.requests,
-            "receivedBytesPerSecond": rates.received_bytes,
-            "sentBytesPerSecond": rates.sent_bytes,
-        })
-    };
-    let size = |size: &PrefixSize| {
-        json!({
-            "name": String::from_utf8_lossy(&size.name),
-            "keys": size.keys,
-            "bytes": size.bytes,
-            "historyBytes": size.history_bytes,
-            "isCut": size.is_cut,
-        })
-    };
-    let watcher = |(member, watcher): &(String, &LaggingWatcher)| {
-        json!({
-            "member": member,
-            "client": watcher.client,
-            "name": String::from_utf8_lossy(&watcher.key),
-            "revisionsBehind": watcher.revisions_behind,
-        })
-    };
-    let slow = |(member, call): &(String, &SlowRequest)| {
-        json!({
-            "member": member,
-            "client": call.client,
-            "method": call.method,
-            "request": call.request,
-            "durationMs": call.duration_ms,
-            "ageMs": call.age_ms,
-        })
-    };
-
-    json!({
-        "missing": usage.missing,
-        "busiestClients": Value::from_iter(usage.clients.iter().map(traffic)),
-        "busiestPrefixes": Value::from_iter(usage.prefixes.iter().map(traffic)),
-        "largestPrefixes": sizes.map(|sizes| Value::from_iter(sizes.iter().map(size))),
-        "laggingWatchers": Value::from_iter(usage.watchers.iter().map(watcher)),
-        "slowRequests": Value::from_iter(usage.slow.iter().map(slow)),
     })
 }

@@ -1,13 +1,11 @@
 //! The console's view of the cluster: health, load and usage.
 
-use super::action::base64;
 use super::{Console, Failure};
 use crate::clients::Clients;
 use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Sampler, State, event_log};
 use crate::metrics::Interval;
-use crate::usage::{self, Rates};
-use crate::{limits, web};
-use api::pb::oxetcdpb::{LimitsRequest, PrefixSize, SizeRequest};
+use crate::{limits, usage, web};
+use api::pb::oxetcdpb::{LimitsRequest, SizeRequest};
 use api::usage::ROWS_MAX;
 use bytes::Bytes;
 use client::Address;
@@ -242,17 +240,7 @@ fn load(members: &[Member], last: &Sample, now: Instant) -> Value {
 }
 
 fn describe_findings(findings: &[Finding]) -> Vec<Value> {
-    let describe = |finding: Finding| {
-        json!({
-            "severity": finding.severity.name(),
-            "check": finding.check,
-            "member": finding.member,
-            "problem": finding.problem,
-            "remedy": finding.remedy,
-            "commands": finding.commands(),
-        })
-    };
-    doctor::once_each(findings).into_iter().map(describe).collect()
+    doctor::once_each(findings).iter().map(Finding::to_json).collect()
 }
 
 /// Runs all checks of `etcdctl check doctor` on the members that the overview shows.
@@ -278,43 +266,13 @@ fn describe_check(diagnostics: &Diagnostics) -> Value {
 }
 
 fn usage_report(members: &[Member]) -> Option<Value> {
-    let usage = match usage::merge(members)? {
-        Ok(usage) => usage,
+    let mut report = match usage::merge(members)? {
+        Ok(usage) => usage.to_json(),
         Err(error) => return Some(json!({"error": error})),
     };
 
-    let traffic = |(name, rates): &(&Bytes, Rates)| {
-        json!({
-            "name": base64(name),
-            "requests": rates.requests,
-            "receivedBytes": rates.received_bytes,
-            "sentBytes": rates.sent_bytes,
-        })
-    };
-
-    Some(json!({
-        "missing": usage.missing,
-        "limits": Vec::from_iter(limits::merge(members).iter().take(ROWS_MAX).map(limits::to_json)),
-        "clients": Vec::from_iter(usage.clients.iter().map(traffic)),
-        "prefixes": Vec::from_iter(usage.prefixes.iter().map(traffic)),
-        "watchers": Vec::from_iter(usage.watchers.iter().map(|(member, watcher)| json!({
-            "member": member,
-            "client": watcher.client,
-            "key": base64(&watcher.key),
-            "revisionsBehind": watcher.revisions_behind,
-            "watchers": watcher.watchers,
-            "isBlocked": watcher.is_blocked,
-        }))),
-        "slow": Vec::from_iter(usage.slow.iter().map(|(member, slow)| json!({
-            "member": member,
-            "client": slow.client,
-            "method": slow.method,
-            "request": slow.request,
-            "durationMs": slow.duration_ms,
-            "ageMs": slow.age_ms,
-            "sentBytes": slow.sent_bytes,
-        }))),
-    }))
+    report["limits"] = limits::merge(members).iter().take(ROWS_MAX).map(limits::to_json).collect();
+    Some(report)
 }
 
 /// Returns the stored bytes under `prefix`. It asks an oxetcd member, and prefers a follower.
@@ -327,17 +285,8 @@ pub async fn sizes(console: &Console, prefix: Bytes) -> Result<Value, Failure> {
     let client = member_client.as_ref().unwrap_or(&console.client).with_timeout(timeout);
     let sizes = client.send(SizeRequest { prefix, depth: 1 }).await?;
 
-    let describe = |size: &PrefixSize| {
-        json!({
-            "name": base64(&size.name),
-            "keys": size.keys,
-            "bytes": size.bytes,
-            "historyBytes": size.history_bytes,
-        })
-    };
-
-    let children = Vec::from_iter(sizes.children.iter().map(describe));
-    Ok(json!({"total": sizes.total.as_ref().map(describe), "children": children}))
+    let children = Vec::from_iter(sizes.children.iter().map(usage::size_to_json));
+    Ok(json!({"total": sizes.total.as_ref().map(usage::size_to_json), "children": children}))
 }
 
 #[cfg(test)]
