@@ -13,7 +13,7 @@ use crate::client::{FOREVER, deadline_after};
 use crate::config::{Address, Config, TlsClient};
 use crate::health::Health;
 use hyper_util::rt::TokioIo;
-use oxetcd_net::{BoxedIo, DIAGNOSIS_WINDOW_BYTES};
+use oxetcd_net::{BoxedIo, DIAGNOSIS_AGENT, DIAGNOSIS_WINDOW_BYTES};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use std::future::{Ready, ready};
@@ -292,13 +292,16 @@ fn endpoint(address: &Address, config: &Config) -> Endpoint {
     let uri = Uri::builder().scheme("http").authority(authority).path_and_query("/").build();
     let uri = uri.unwrap_or_else(|_| Uri::from_static("http://localhost"));
     let window = if config.reaches_unready { DIAGNOSIS_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
-    let endpoint = Endpoint::from(uri)
+    let mut endpoint = Endpoint::from(uri)
         .initial_stream_window_size(window)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
         // Data that was in flight when a call was canceled counts as a stream error. By default, h2
         // closes a connection after 1,024 of those, which would fail all its other calls.
         .http2_max_local_error_reset_streams(None);
+    if config.reaches_unready {
+        endpoint = endpoint.user_agent(DIAGNOSIS_AGENT).expect("the agent is a valid header value");
+    }
 
     match keepalive(config) {
         Some((interval, timeout)) => endpoint

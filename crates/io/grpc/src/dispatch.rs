@@ -267,7 +267,7 @@ fn admit<M: MemberApi, B>(
     // A stream always gets a meter, because counting may start while it is open.
     if let (Some(usage), Some(call_metrics)) = (server.services.member.usage(), &mut call_metrics)
         && (method.kind.is_stream() || usage.recorder().is_counting())
-        && !member::activity::is_monitoring(path)
+        && !(fields.is_diagnosis() && member::activity::is_monitoring(path))
     {
         let mut meter = UsageMeter::new(usage, &caller, conn);
         if let Kind::BidiStreaming(_) = method.kind {
@@ -349,6 +349,7 @@ struct GrpcHeaders<'a> {
     gateway: Option<&'a HeaderValue>,
     traceparent: Option<&'a HeaderValue>,
     tracestate: Option<&'a HeaderValue>,
+    agent: Option<&'a HeaderValue>,
 }
 
 impl GrpcHeaders<'_> {
@@ -367,6 +368,7 @@ impl GrpcHeaders<'_> {
                 "grpcgateway-accept" => &mut fields.gateway,
                 "traceparent" => &mut fields.traceparent,
                 "tracestate" => &mut fields.tracestate,
+                "user-agent" => &mut fields.agent,
                 _ => continue,
             };
             field.get_or_insert(value);
@@ -393,6 +395,10 @@ impl GrpcHeaders<'_> {
     /// the certificate is the gateway's own.
     fn common_name(&self, conn: &ConnectionInfo) -> Option<Arc<String>> {
         if self.gateway.is_some() { None } else { conn.common_name.clone() }
+    }
+
+    fn is_diagnosis(&self) -> bool {
+        self.agent.is_some_and(|v| v.as_bytes().starts_with(oxetcd_net::DIAGNOSIS_AGENT.as_bytes()))
     }
 
     fn requires_leader(&self) -> bool {

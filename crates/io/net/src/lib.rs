@@ -15,6 +15,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 /// a header, a setting arrives before the server's preface, and every server accepts it.
 pub const DIAGNOSIS_WINDOW_BYTES: u32 = (1 << 20) + 2379;
 
+/// The start of such a client's `user-agent`. Its status polls do not count as client load.
+pub const DIAGNOSIS_AGENT: &str = "oxetcd-diagnosis";
+
 /// A byte stream: TCP or a Unix socket, with or without TLS.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}

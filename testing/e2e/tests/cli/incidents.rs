@@ -392,15 +392,15 @@ fn go_member_behind_a_firewall_is_running_unless_it_is_frozen() {
 fn polls_of_the_console_are_not_client_load() {
     let dir = TempDir::new("console-polls");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
-    let clients = || console_overview(&server.client_url(), "")["usage"]["clients"].clone();
+    let clients = || console_overview(&server.client_url(), "")["usage"]["busiestClients"].clone();
 
     // The first sample makes the member count.
     for _ in 0..2 {
         assert_eq!(clients(), serde_json::json!([]));
     }
 
-    wait_until("a client's load", || {
-        Etcdctl::new(&server.client_url()).ok("put k v");
+    wait_until("another client's polls", || {
+        Etcdctl::new(&server.client_url()).ok("member list");
         clients().get(0).cloned()
     });
 }

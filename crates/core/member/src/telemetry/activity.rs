@@ -133,7 +133,7 @@ impl Activity {
     }
 }
 
-/// Returns whether the gRPC method at `path` is one that the console and `top` poll. Such calls do
+/// Returns whether the gRPC method at `path` is one that the console and `top` poll. Their polls do
 /// not count as traffic, because the observer would be the busiest client of a quiet cluster.
 pub fn is_monitoring(path: &str) -> bool {
     matches!(path, "/etcdserverpb.Maintenance/Status" | "/etcdserverpb.Cluster/MemberList")
