@@ -4,15 +4,15 @@
 
 use crate::Owner;
 use crate::dispatch::ConnectionInfo;
+use crate::member_api::Caller;
 use api::pb::oxetcdpb::{ClientCertificate, ClientRejection, ClientReport, RejectionCause};
-use member::access::Origin;
 use member::connections::{self, Connection, Verdict};
 use member::rejections::RejectionLog;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 use tls::{CertSummary, ClientChain, Rejected, RejectionKind};
 
@@ -25,9 +25,8 @@ const LOGIN: &str = "login";
 /// The open connections and the recent rejections of one member. All network threads share it.
 #[derive(Debug)]
 pub struct ClientRegistry {
-    /// The connections in the order in which they were opened.
-    open: Mutex<BTreeMap<u64, Arc<OpenConnection>>>,
-    next_key: AtomicU64,
+    /// The connections by [`Owner::id`], which is the order in which they were opened.
+    open: Mutex<BTreeMap<u32, Arc<OpenConnection>>>,
     rejections: Mutex<RejectionLog>,
     started: Instant,
 }
@@ -45,7 +44,7 @@ struct OpenConnection {
 #[derive(Debug)]
 pub(crate) struct Registration {
     registry: Arc<ClientRegistry>,
-    key: u64,
+    key: u32,
 }
 
 impl Drop for Registration {
@@ -63,7 +62,6 @@ impl Default for ClientRegistry {
 
         ClientRegistry {
             open: Mutex::default(),
-            next_key: AtomicU64::new(0),
             rejections: Mutex::default(),
             started: Instant::now(),
         }
@@ -84,7 +82,7 @@ impl ClientRegistry {
             chain,
         });
 
-        let key = self.next_key.fetch_add(1, Ordering::Relaxed);
+        let key = conn.owner.id();
         self.open.lock().insert(key, connection);
         Registration { registry: self.clone(), key }
     }
@@ -102,9 +100,18 @@ impl ClientRegistry {
     }
 
     /// Records that a client has given a wrong name or password for `user`.
-    pub fn record_login(&self, origin: Option<&Origin>, user: String) {
-        let remote = origin.and_then(|origin| origin.address.as_ref()?.parse().ok());
-        let client = ClientRejection { host: host(remote), user, ..ClientRejection::default() };
+    pub fn record_login(&self, caller: &Caller, user: String) {
+        let remote =
+            caller.origin.as_ref().and_then(|origin| origin.address.as_ref()?.parse().ok());
+        let connection = self.open.lock().get(&caller.connection).cloned();
+        let chain = connection.as_ref().and_then(|connection| connection.chain.as_ref());
+
+        let client = ClientRejection {
+            host: host(remote),
+            user,
+            certificate: chain.map(|chain| describe(chain.summary())),
+            ..ClientRejection::default()
+        };
         self.record(client, LOGIN, api::Error::AuthFailed.message());
     }
 

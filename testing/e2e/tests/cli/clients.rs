@@ -270,6 +270,23 @@ fn each_rejection_has_its_reason_and_none_is_critical() {
 }
 
 #[test]
+fn failed_login_has_the_certificate_of_its_connection() {
+    let pki = Pki::new("clients-login");
+    let cluster = pki.start(&[oxetcd_binary()], &["--bcrypt-cost=4"]);
+    let root = pki.admin(&cluster);
+    root.ok("user add root:secret");
+    root.ok("auth enable");
+
+    let app = pki.new.issue(&CertSpec::client("app", "app"));
+    let app = Etcdctl::new(&cluster.url(0)).with(&pki.flags(&app));
+    app.fails("--user=alice:wrong get k", "authentication failed");
+
+    wait_for_row(&root, "rejections", json!({"user": "alice", "certificate": {"name": "app"}}));
+    let (_, finding) = wait_for_finding(&root, "client-rejected");
+    assert_contains(&finding["problem"], "\"alice\" at 127.0.0.1 (login)");
+}
+
+#[test]
 fn only_root_sees_the_users_of_tokens_and_failed_logins() {
     let dir = TempDir::new("clients-auth");
     let launch = Launch::new(&oxetcd_binary(), &dir.join("data"));

@@ -154,7 +154,8 @@ fn describe_rejection(row: &Rejected<'_>) -> String {
     let host = host_name(&rejection.host);
     let reason = escaped(rejection.cause.as_ref().map_or("", |cause| &cause.reason));
 
-    match rejection.certificate.as_ref().map_or(&rejection.user, |certificate| &certificate.name) {
+    let certificate = rejection.certificate.as_ref().filter(|_| rejection.user.is_empty());
+    match certificate.map_or(&rejection.user, |certificate| &certificate.name) {
         name if name.is_empty() => format!("{host} ({reason})"),
         name => format!("\"{}\" at {host} ({reason})", escaped(name)),
     }

@@ -323,13 +323,13 @@ impl Handler {
         let (mut out, response) = ResponseReceiver::channel();
         let handler = self.clone();
         let tracker = self.track_login(caller, &request.name);
-        let origin = caller.origin.clone();
+        let caller = caller.clone();
 
         tokio::spawn(async move {
             tokio::select! {
                 outcome = tracker.run(login::login(&handler, &request)) => {
                     if matches!(outcome, Err(api::Error::AuthFailed)) {
-                        handler.shared.clients.record_login(origin.as_deref(), request.name);
+                        handler.shared.clients.record_login(&caller, request.name);
                     }
                     let _ = out.send(outcome);
                 }

@@ -43,7 +43,7 @@ impl Handler {
 
         let verified = tracker.run(login::verify_locally(self, login)).await;
         if matches!(verified, Err(Error::AuthFailed)) {
-            self.shared.clients.record_login(caller.origin.as_deref(), name);
+            self.shared.clients.record_login(caller, name);
         }
         verified
     }
