@@ -192,9 +192,10 @@ fn check_files(member: &Member, findings: &mut Vec<Finding>) {
 
     let stale = scrape.metrics.by_label("oxetcd_tls_files_stale", "side");
     for (side, _) in stale.filter(|(_, is_stale)| *is_stale == 1.0) {
-        let problem =
-            format!("its {side} key files have changed but are unusable, so it would not restart");
-        let remedy = "install a matching certificate and key; the member's log has the error";
+        let problem = format!(
+            "its {side} certificate, key or CA files have changed but are unusable, so it would not restart"
+        );
+        let remedy = "correct the file that the error in the member's log names";
         findings.push(member.finding(Warning, "certificate", problem, remedy));
     }
 }
