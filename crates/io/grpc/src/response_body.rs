@@ -554,7 +554,8 @@ where
                 call_metrics.sent(messages, bytes);
             }
 
-            self.last_batch_len = self.data.len().min(BATCH_BYTES);
+            // A full batch exceeds `BATCH_BYTES` by a part of its last message.
+            self.last_batch_len = self.data.len().min(2 * BATCH_BYTES);
             let batch = std::mem::take(&mut self.data);
             match self.memory.lock().take().cover(batch.into()) {
                 Ok(data) => self.sending = data,
