@@ -482,34 +482,35 @@ impl Inner {
     /// Returns a branch or leaf page, including its overflow pages, and caches it. The page must
     /// lie below the high-water mark `hwm`.
     pub fn page(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
-        if let Some(page) = self.cached(id) {
-            return Ok(page);
-        }
-
-        let page = self.read(id, hwm)?;
-        self.add_to_cache(&page);
-        Ok(page)
+        self.fetch(id, hwm, |leaf| self.add_to_cache(leaf))
     }
 
     /// Like `page`, but does not cache leaf pages, so that a scan does not evict hot pages.
     pub fn page_for_scan(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
-        if let Some(page) = self.cached(id) {
-            return Ok(page);
-        }
-
-        self.read_for_scan(id, hwm, &|bytes, offset, len| self.append_from_file(bytes, offset, len))
+        self.fetch(id, hwm, |_| ())
     }
 
     /// Like `page_for_scan`, but keeps a leaf page if the cache has unused space.
     pub fn page_for_list(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
+        self.fetch(id, hwm, |leaf| self.cache.insert_if_unused(leaf))
+    }
+
+    /// Returns a page from the cache, or else from the file. It then caches a branch page, and
+    /// passes a leaf page to `keep_leaf`.
+    fn fetch(
+        &self,
+        id: u64,
+        hwm: u64,
+        keep_leaf: impl FnOnce(&Arc<Page>),
+    ) -> Result<Arc<Page>, Error> {
         if let Some(page) = self.cached(id) {
             return Ok(page);
         }
 
-        let page = self.read(id, hwm)?;
-        match page.is_leaf() {
-            true => self.cache.insert_if_unused(&page),
-            false => self.add_to_cache(&page),
+        let read = &|bytes: &mut _, offset, len| self.append_from_file(bytes, offset, len);
+        let page = self.read_for_scan(id, hwm, read)?;
+        if page.is_leaf() {
+            keep_leaf(&page);
         }
         Ok(page)
     }
@@ -556,11 +557,6 @@ impl Inner {
 
     fn add_to_cache(&self, page: &Arc<Page>) {
         self.cache.insert(page.clone());
-    }
-
-    fn read(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
-        let read = &|bytes: &mut _, offset, len| self.append_from_file(bytes, offset, len);
-        Ok(Arc::new(Page::parse(id, self.read_extent(id, hwm, read)?)?))
     }
 
     /// Appends the `len` bytes at `offset` of the file to `bytes`.
