@@ -27,7 +27,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: verify
-              image: registry.example.com/oxetcd/etcd:3.7.5-oxetcd.0.1.0
+              image: registry.example.com/oxetcd/etcd:3.7.5-oxetcd.0.2.0
               # For an encrypted backup, mount its keys, and add --identity-file and --auth-key-file.
               command:
                 - etcdctl

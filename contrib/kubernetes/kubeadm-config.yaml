@@ -8,7 +8,7 @@ kind: ClusterConfiguration
 etcd:
   local:
     imageRepository: registry.example.com/oxetcd
-    imageTag: 3.7.5-oxetcd.0.1.0
+    imageTag: 3.7.5-oxetcd.0.2.0
     dataDir: /var/lib/etcd
     extraArgs:
       # Keeps client certificates off the peer port; see README.md.

@@ -70,7 +70,7 @@ spec:
       terminationGracePeriodSeconds: 45
       containers:
         - name: etcd
-          image: registry.example.com/oxetcd/etcd:3.7.5-oxetcd.0.1.0
+          image: registry.example.com/oxetcd/etcd:3.7.5-oxetcd.0.2.0
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

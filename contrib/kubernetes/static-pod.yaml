@@ -17,7 +17,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: etcd
-      image: registry.example.com/oxetcd/etcd:3.7.5-oxetcd.0.1.0
+      image: registry.example.com/oxetcd/etcd:3.7.5-oxetcd.0.2.0
       command:
         - etcd
         - --name=node-1
