@@ -8,10 +8,9 @@
 //! * Near: serve the watchers within one read of the current revision, which usually need only that
 //!   read.
 //!
-//! Invariants: a stream is in `ready` if and only if it has unsynced watchers and is not in `full`.
-//! A stream's `by_age` and `by_next` contain the same watchers and are never empty. The cost of a
-//! selection depends on the number of ready streams and selected watchers, not on the watchers of
-//! stalled streams.
+//! Invariants: a stream is *ready*, and in both indexes, if and only if it has unsynced watchers
+//! and is not in `full`. A stream's `by_age` and `by_next` contain the same watchers and are never
+//! empty. A selection visits at most as many streams as one read serves watchers.
 
 use super::hub::WatcherId;
 use super::{REVISIONS_PER_READ, StreamId, WATCHERS_PER_READ};
@@ -27,6 +26,17 @@ pub(super) type UnsyncedWatcher = (Revision, WatcherId);
 struct StreamQueue {
     by_next: BTreeMap<(Revision, i64), u64>,
     by_age: BTreeMap<u64, (Revision, i64)>,
+    /// The stream's keys in `ready_by_age` and `ready_by_last`, if it is ready.
+    index_keys: Option<(u64, Revision)>,
+}
+
+impl StreamQueue {
+    /// Returns the age of the watcher that has waited longest, and the highest next revision.
+    fn oldest_and_last(&self) -> Option<(u64, Revision)> {
+        let (age, _) = self.by_age.first_key_value()?;
+        let ((last, _), _) = self.by_next.last_key_value()?;
+        Some((*age, *last))
+    }
 }
 
 /// The set of all unsynced watchers.
@@ -35,7 +45,10 @@ pub(super) struct Unsynced {
     queues: BTreeMap<StreamId, StreamQueue>,
     /// Streams whose outbox is full.
     full: BTreeSet<StreamId>,
-    ready: BTreeSet<StreamId>,
+    /// The ready streams by the age of the watcher that has waited longest.
+    ready_by_age: BTreeSet<(u64, StreamId)>,
+    /// The ready streams by the highest next revision of their watchers.
+    ready_by_last: BTreeSet<(Revision, StreamId)>,
     len: usize,
     /// Sequence counter that orders watchers by when they started waiting.
     age: u64,
@@ -84,9 +97,10 @@ impl Unsynced {
 
         assert_eq!(queue.by_age.len(), queue.by_next.len(), "both orders hold the same watchers");
 
-        if queue.by_next.is_empty() {
+        let is_empty = queue.by_next.is_empty();
+        self.update_ready(stream);
+        if is_empty {
             self.queues.remove(&stream);
-            self.update_ready(stream);
         }
     }
 
@@ -100,10 +114,19 @@ impl Unsynced {
     }
 
     fn update_ready(&mut self, stream: StreamId) {
-        if self.queues.contains_key(&stream) && !self.full.contains(&stream) {
-            self.ready.insert(stream);
-        } else {
-            self.ready.remove(&stream);
+        let Some(queue) = self.queues.get_mut(&stream) else { return };
+        let keys = queue.oldest_and_last().filter(|_| !self.full.contains(&stream));
+        if keys == queue.index_keys {
+            return;
+        }
+
+        if let Some((age, last)) = std::mem::replace(&mut queue.index_keys, keys) {
+            self.ready_by_age.remove(&(age, stream));
+            self.ready_by_last.remove(&(last, stream));
+        }
+        if let Some((age, last)) = keys {
+            self.ready_by_age.insert((age, stream));
+            self.ready_by_last.insert((last, stream));
         }
     }
 
@@ -124,8 +147,8 @@ impl Unsynced {
         let (oldest_next, _) = oldest;
         let mut chosen = self.above(oldest_next, WATCHERS_PER_READ);
         if !chosen.contains(&oldest) {
-            // More watchers wait at the longest-waiting watcher's revision than fit in one history
-            // read, and it was left out. Put it in place of the last one chosen.
+            // More watchers wait from the longest-waiting watcher's revision on than fit in one
+            // history read, and it was left out. Put it in place of the last one chosen.
             chosen.pop();
             chosen.insert(0, oldest);
         }
@@ -133,25 +156,20 @@ impl Unsynced {
         chosen
     }
 
-    fn ready(&self) -> impl Iterator<Item = (StreamId, &StreamQueue)> {
-        self.ready.iter().filter_map(|stream| Some((*stream, self.queues.get(stream)?)))
-    }
-
     /// Returns the longest-waiting unsynced watcher among the streams whose outbox is not full.
     fn oldest(&self) -> Option<UnsyncedWatcher> {
-        let heads = self
-            .ready()
-            .filter_map(|(stream, queue)| Some((queue.by_age.first_key_value()?, stream)));
-        let ((_, &(next, id)), stream) = heads.min()?;
-        Some((next, (stream, id)))
+        let (age, stream) = self.ready_by_age.first()?;
+        let (next, id) = self.queues[stream].by_age[age];
+        Some((next, (*stream, id)))
     }
 
     /// Returns up to `limit` unsynced watchers whose next revision is at least `from`, lowest
-    /// revision first. Skips streams whose outbox is full.
+    /// revision first. Skips streams whose outbox is full, and the most advanced ones if there are
+    /// more than a read can serve.
     fn above(&self, from: Revision, limit: usize) -> Vec<UnsyncedWatcher> {
-        let mut queues: Vec<_> = self
-            .ready()
-            .map(|(stream, queue)| (stream, queue.by_next.range((from, i64::MIN)..)))
+        let streams = self.ready_by_last.range((from, StreamId(0))..).take(WATCHERS_PER_READ);
+        let mut queues: Vec<_> = streams
+            .map(|(_, stream)| (*stream, self.queues[stream].by_next.range((from, i64::MIN)..)))
             .collect();
 
         // Merge the streams' sorted queues, with a heap that holds the head of each.
@@ -227,6 +245,29 @@ mod tests {
                 prop_assert_eq!(unsynced.len(), model.len());
             }
         }
+    }
+
+    #[test]
+    fn oldest_watcher_is_served_among_more_streams_than_fit_in_a_read() {
+        let mut unsynced = Unsynced::default();
+        let oldest = at(10, 0, 1);
+        unsynced.insert(oldest);
+        unsynced.insert(at(9_000, 0, 2));
+        for stream in 1..2_000 {
+            unsynced.insert(at(3_000 - stream as i64, stream, 1));
+        }
+
+        let chosen = unsynced.choose(Revision(100_000));
+        assert_eq!((chosen.len(), chosen[0]), (WATCHERS_PER_READ, oldest));
+        assert_eq!(chosen[1], at(1_001, 1_999, 1));
+        assert!(chosen.is_sorted());
+
+        while unsynced.len() > 0 {
+            let chosen = unsynced.choose(Revision(100_000));
+            assert!(!chosen.is_empty());
+            chosen.into_iter().for_each(|watcher| unsynced.remove(watcher));
+        }
+        assert!(unsynced.ready_by_age.is_empty() && unsynced.ready_by_last.is_empty());
     }
 
     /// Despite a constant influx of watchers at old revisions, a watcher in the middle of the
