@@ -6,7 +6,9 @@
 //! start to its current revision, so those searches go back in growing steps, and have a limit.
 
 use api::Revision;
+use api::pb::etcdserverpb::watch_create_request::FilterType;
 use api::pb::etcdserverpb::{RangeResponse, WatchCreateRequest, WatchResponse};
+use api::version::Version;
 use archive::restore::{KeyChange, KeyQuery};
 use client::{Client, Error, KeyValue, Watch};
 use std::time::Duration;
@@ -17,6 +19,8 @@ pub const MAX_REVISIONS: i64 = 100_000;
 const FIRST_STEP: i64 = 1_000;
 /// Time that a whole search may take, as a multiple of [`Reader::timeout`].
 const SEARCH_TIMEOUTS: u32 = 12;
+/// The first Go etcd that reports progress only to a watch that has caught up.
+const GO_VERSION_MIN: Version = Version { major: 3, minor: 5, patch: 13 };
 /// The first revision that a change can have, because an empty store is at revision 1.
 pub const FIRST_CHANGE: Revision = Revision(2);
 
@@ -107,17 +111,7 @@ impl Reader<'_> {
         };
 
         let Some(kv) = response.kvs.pop() else {
-            let request = WatchCreateRequest { key: query.key.clone(), ..Default::default() };
-            let one = KeyQuery { wanted: 1, ..query.clone() };
-            let mut found = self.search(request, &one, last, current).await?;
-
-            if let Some(newest) = found.changes.first().map(KeyChange::revision)
-                && newest >= found.first
-            {
-                found.changes.retain(|change| change.revision() == newest);
-                (found.first, found.end) = (newest, End::Limit);
-            }
-            return Ok(found);
+            return self.last_deletion(query, last, current).await;
         };
 
         let put = KeyChange::new(kv, query.keeps_values);
@@ -138,6 +132,34 @@ impl Reader<'_> {
                 let deletion = KeyValue { key, mod_revision: revision.0, ..KeyValue::default() };
                 changes.push(KeyChange::new(deletion, false));
             }
+        }
+        Ok(Found { changes, first: revision, end: End::Limit })
+    }
+
+    /// Like [`Reader::last_revision`], for a key that does not exist at revision `last`.
+    async fn last_deletion(
+        &self,
+        query: &KeyQuery,
+        last: Revision,
+        current: Revision,
+    ) -> Result<Found, Error> {
+        // The search leaves out puts, because it would receive every value in its range.
+        let all = WatchCreateRequest { key: query.key.clone(), ..Default::default() };
+        let deletions =
+            WatchCreateRequest { filters: vec![FilterType::Noput as i32], ..all.clone() };
+        let one = KeyQuery { wanted: 1, ..query.clone() };
+        let found = self.search(deletions, &one, last, current).await?;
+
+        let newest = found.changes.first().map(KeyChange::revision);
+        let Some(revision) = newest.filter(|newest| *newest >= found.first) else {
+            return Ok(found);
+        };
+
+        let replay = self.replay(&all, query, revision, revision);
+        let (complete_from, mut changes) = self.within_search_timeout(replay).await?;
+        changes.reverse();
+        if complete_from > revision {
+            return Ok(Found { changes, first: revision + 1, end: End::Compacted });
         }
         Ok(Found { changes, first: revision, end: End::Limit })
     }
@@ -164,12 +186,33 @@ impl Reader<'_> {
         last: Revision,
         current: Revision,
     ) -> Result<Found, Error> {
-        // A member that has fallen behind responds to progress requests without ever reaching
-        // `last`.
-        let timeout = self.timeout.saturating_mul(SEARCH_TIMEOUTS);
+        self.check_version().await?;
+
         let floor = Revision(current.0.saturating_sub(self.max_revisions - 1));
-        let steps = self.search_down_to(floor, request, query, last);
-        tokio::time::timeout(timeout, steps).await.unwrap_or(Err(Error::TIMED_OUT))
+        self.within_search_timeout(self.search_down_to(floor, request, query, last)).await
+    }
+
+    /// Fails for a Go etcd whose progress reports could end a replay too early.
+    async fn check_version(&self) -> Result<(), Error> {
+        // Newer versions may refuse this request to a user without the root role.
+        let status = self.client.with_timeout(self.timeout).status().await;
+        match status.ok().and_then(|status| Version::parse(&status.version)) {
+            Some(version) if version < GO_VERSION_MIN => Err(Error::WatchCanceled(format!(
+                "etcd {version} cannot confirm that it has sent all changes; upgrade it to \
+                 {GO_VERSION_MIN} or later"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Limits `replays`, because a member that has fallen behind responds to progress requests
+    /// without ever reaching their last revision.
+    async fn within_search_timeout<T>(
+        &self,
+        replays: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let timeout = self.timeout.saturating_mul(SEARCH_TIMEOUTS);
+        tokio::time::timeout(timeout, replays).await.unwrap_or(Err(Error::TIMED_OUT))
     }
 
     async fn search_down_to(

@@ -18,9 +18,7 @@ use crate::backup::{self as backups, AUTH_KEY, IDENTITY, TEMP_DIR, TIMELINE};
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
 use crate::metrics::Metrics;
-use api::pb::etcdserverpb::StatusRequest;
 use api::pb::oxetcdpb::InspectRequest;
-use api::version::Version;
 use api::{ClusterId, Revision};
 use archive::restore::{KeyQuery, Request, Target, Trail};
 use archive::{Catalog, Graph, names};
@@ -81,8 +79,6 @@ const BACKUP_FLAGS: [&str; 6] =
 
 /// See [`Reader::progress_interval`].
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
-/// The first Go etcd that reports progress only to a watch that has caught up.
-const GO_VERSION_MIN: Version = Version { major: 3, minor: 5, patch: 13 };
 
 /// The raft log in a backup that a [`Trail`] was read from.
 struct Log {
@@ -269,17 +265,6 @@ fn read_cluster(
     })?;
     let header = response.header.unwrap_or_default();
     let last = Revision(header.revision);
-
-    // Newer versions may refuse this request to a user without the root role.
-    let status = ctl.block_on_quietly(ctl.timed().send(StatusRequest {}));
-    if let Some(version) = status.ok().and_then(|status| Version::parse(&status.version))
-        && version < GO_VERSION_MIN
-    {
-        return Err(Exit::error(format!(
-            "etcd {version} cannot confirm that it has sent all changes; upgrade it to \
-             {GO_VERSION_MIN} or later"
-        )));
-    }
 
     if let Some(trail) = trail {
         if trail.timeline.cluster_id != ClusterId(header.cluster_id) {
