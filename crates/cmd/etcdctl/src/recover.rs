@@ -96,10 +96,10 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 
     let is_dry_run = call.parsed.is_true("dry-run");
     let mut result = json!({
-        "dry_run": is_dry_run,
+        "dryRun": is_dry_run,
         "members": members_json(view),
         "chosen": chosen.map(|chosen| chosen_json(&chosen.assessment)),
-        "cluster_id": (view.successor != 0).then(|| format!("{:x}", view.successor)),
+        "clusterID": (view.successor != 0).then(|| format!("{:x}", view.successor)),
         "revision": null,
     });
     if is_dry_run {
@@ -112,7 +112,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     // Start the new cluster if there is none yet, and have all other survivors join it.
     if let Some(chosen) = chosen {
         let header = recovery.start_new_cluster(chosen)?;
-        result["cluster_id"] = format!("{:x}", header.cluster_id).into();
+        result["clusterID"] = format!("{:x}", header.cluster_id).into();
         result["revision"] = header.revision.into();
     }
 
@@ -125,7 +125,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             others.push(json!({"name": name, "rejoins": survivor.assessment.can_rejoin}));
         }
     }
-    result["other_survivors"] = others.into();
+    result["otherSurvivors"] = others.into();
 
     recovery.say(format!(
         "Start each other member with an empty data directory, and with --autopilot or --join. \
@@ -179,7 +179,7 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
         json!({"name": name, "reason": member.assessment.wait})
     };
     let result = json!({
-        "dry_run": is_dry_run,
+        "dryRun": is_dry_run,
         "members": members_json(&first.assessment),
         "waiting": Value::from_iter(waiting.iter().map(describe)),
     });
@@ -296,8 +296,8 @@ fn members_json(view: &Assessment) -> Value {
             "id": format!("{:x}", member.id),
             "name": member.name,
             "problem": (!has_log).then_some(&report.problem),
-            "last_term": has_log.then_some(report.last_term),
-            "last_index": has_log.then_some(report.last_index),
+            "lastTerm": has_log.then_some(report.last_term),
+            "lastIndex": has_log.then_some(report.last_index),
         })
     };
     members(view).map(describe).collect()
@@ -310,7 +310,7 @@ fn chosen_json(chosen: &Assessment) -> Value {
         "id": format!("{:x}", header.member_id),
         "name": name(chosen, header.member_id),
         "revision": header.revision,
-        "lost_index": (chosen.lost_index != 0).then_some(chosen.lost_index),
+        "lostIndex": (chosen.lost_index != 0).then_some(chosen.lost_index),
     })
 }
 

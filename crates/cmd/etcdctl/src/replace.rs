@@ -369,8 +369,8 @@ impl Replacement<'_> {
             "id": format!("{:x}", new.id),
             "name": self.new_name,
             "join": peers,
-            "initial_cluster": cluster::initial_cluster(&added, &self.new_name),
-            "initial_advertise_peer_urls": urls,
+            "initialCluster": cluster::initial_cluster(&added, &self.new_name),
+            "initialAdvertisePeerURLs": urls,
         });
         let text = format!(
             "Start it with an empty data directory and --join={}, or with:\n{}",

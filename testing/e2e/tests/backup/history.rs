@@ -34,7 +34,7 @@ fn history_finds_a_compacted_mistake_and_the_command_that_undoes_it() {
 
     let all = history(&fixture, &server, "app/a");
     assert_eq!(column(&all, "action"), json!(["delete", "update", "create"]));
-    assert_eq!(column(&all, "restore_to"), json!([4, 3, 1]));
+    assert_eq!(column(&all, "restoreTo"), json!([4, 3, 1]));
     assert_eq!((&all["end"], &all["gaps"]), (&json!("whole"), &json!([])));
 
     // The times have the same format up to their milliseconds.
@@ -78,7 +78,7 @@ fn history_says_what_the_backup_lacks() {
     assert!(text.contains("5 are unknown. To search them, raise --max-revisions"), "{text}");
 
     let report = history(&fixture, &server, "k");
-    assert_eq!(column(&report, "restore_to"), json!([null, 4, 3, 2, 1]));
+    assert_eq!(column(&report, "restoreTo"), json!([null, 4, 3, 2, 1]));
     assert!(report["changes"][1]["time"].is_null() && report["changes"][2]["time"].is_object());
 
     fixture.on(&server, "compaction 6");
@@ -115,7 +115,7 @@ fn history_reports_a_damaged_change_file_as_a_gap() {
     let report = fixture.json("history k --backup-url $URL --backup-only");
     assert_eq!(column(&report, "revision"), json!([4, 2]));
     assert_eq!(report["gaps"], json!([{"from": 3, "to": 3}]));
-    assert_eq!(column(&report, "restore_to"), json!([null, 1]));
+    assert_eq!(column(&report, "restoreTo"), json!([null, 1]));
     assert!(report["backup"]["warnings"][0].as_str().unwrap().contains("cannot use"), "{report}");
 
     let text = fixture.etcdctl("history k --backup-url $URL --backup-only");
@@ -197,7 +197,7 @@ fn history_of_a_restored_cluster_names_the_timeline_before_it() {
 
     let report = history(&fixture, &restored, "k");
     assert_eq!(column(&report, "size"), json!([6, 4]));
-    assert_eq!(report["changes"][1]["restore_to"], 1);
+    assert_eq!(report["changes"][1]["restoreTo"], 1);
 
     let earlier = report["backup"]["predecessor"].as_str().unwrap();
     let text = fixture.on(&restored, "history k --backup-url $URL");

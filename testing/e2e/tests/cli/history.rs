@@ -16,7 +16,7 @@ fn outline(etcdctl: &Etcdctl, args: &str) -> String {
 
     let changes = report["changes"].as_array().unwrap().iter();
     let changes = changes.map(|change| format!("{}:{} ", change["revision"], change["action"]));
-    format!("{}{} {}", String::from_iter(changes), report["end"], report["from_revision"])
+    format!("{}{} {}", String::from_iter(changes), report["end"], report["fromRevision"])
         .replace('"', "")
 }
 

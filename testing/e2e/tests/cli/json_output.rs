@@ -95,20 +95,14 @@ async fn cluster_recover_prints_one_object_and_its_warning_as_text() {
     });
     let plan = parse(&dry_run.out);
     assert!(dry_run.err.contains("are LOST"), "{dry_run:?}");
-    assert_eq!(
-        (&plan["chosen"]["revision"], &plan["cluster_id"]),
-        (&json!(revision), &Value::Null)
-    );
+    assert_eq!((&plan["chosen"]["revision"], &plan["clusterID"]), (&json!(revision), &Value::Null));
     let members = plan["members"].as_array().unwrap().iter();
-    assert_eq!(
-        members.filter(|m| m["problem"].is_string() && m["last_index"].is_null()).count(),
-        2
-    );
+    assert_eq!(members.filter(|m| m["problem"].is_string() && m["lastIndex"].is_null()).count(), 2);
 
     let done = parse(&etcdctl.ok("cluster recover --yes --command-timeout=2m"));
     let header = &parse(&etcdctl.ok("get k"))["header"];
-    assert_eq!(done["cluster_id"], format!("{:x}", header["cluster_id"].as_u64().unwrap()));
-    assert_eq!((&done["revision"], &done["dry_run"]), (&header["revision"], &json!(false)));
+    assert_eq!(done["clusterID"], format!("{:x}", header["cluster_id"].as_u64().unwrap()));
+    assert_eq!((&done["revision"], &done["dryRun"]), (&header["revision"], &json!(false)));
 }
 
 #[test]

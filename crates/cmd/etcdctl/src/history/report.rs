@@ -292,8 +292,8 @@ impl Report<'_> {
 
         json!({
             "changes": Value::from_iter((0..changes.len()).map(|n| self.change_json(n))),
-            "from_revision": first.0,
-            "to_revision": self.cluster_revision.or(self.trail.map(|trail| trail.last)).map(|last| last.0),
+            "fromRevision": first.0,
+            "toRevision": self.cluster_revision.or(self.trail.map(|trail| trail.last)).map(|last| last.0),
             "gaps": Value::from_iter(gaps),
             "end": end,
             "backup": backup,
@@ -316,7 +316,7 @@ impl Report<'_> {
             "size": change.size,
             "lease": (change.kv.lease != 0).then(|| format!("{:016x}", change.kv.lease)),
             "time": time,
-            "restore_to": self.restore_to(change).map(|revision| revision.0),
+            "restoreTo": self.restore_to(change).map(|revision| revision.0),
         });
         let shows_values = self.flags.is_true("values") || self.flags.is_true("diff");
         if shows_values && !change.is_delete() {
