@@ -123,7 +123,10 @@ export function Usage({ cluster: { usage }, parameters: { prefix = "" } }) {
         /><//>
       </div>
       <${Card} title="Lagging watchers"
-        ><${Table} rows=${usage.laggingWatchers} columns=${WATCHERS} empty="All watchers are up to date."
+        ><${Table}
+          rows=${usage.laggingWatchers}
+          columns=${WATCHERS}
+          empty="All watchers are up to date."
       /><//>
       <${Card} title="Slow requests"
         ><${Table}
