@@ -154,11 +154,15 @@ fn describe_rejection(row: &Rejected<'_>) -> String {
     let host = host_name(&rejection.host);
     let reason = escaped(rejection.cause.as_ref().map_or("", |cause| &cause.reason));
 
-    let certificate = rejection.certificate.as_ref().filter(|_| rejection.user.is_empty());
-    match certificate.map_or(&rejection.user, |certificate| &certificate.name) {
-        name if name.is_empty() => format!("{host} ({reason})"),
-        name => format!("\"{}\" at {host} ({reason})", escaped(name)),
+    let name = match &rejection.certificate {
+        Some(certificate) if rejection.user.is_empty() => &certificate.name,
+        _ => &rejection.user,
+    };
+
+    if name.is_empty() {
+        return format!("{host} ({reason})");
     }
+    format!("\"{}\" at {host} ({reason})", escaped(name))
 }
 
 /// Joins the first distinct `clients`, and counts the others. Returns `None` if there are none.

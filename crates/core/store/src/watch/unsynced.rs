@@ -115,7 +115,7 @@ impl Unsynced {
 
     fn update_ready(&mut self, stream: StreamId) {
         let Some(queue) = self.queues.get_mut(&stream) else { return };
-        let keys = queue.oldest_and_last().filter(|_| !self.full.contains(&stream));
+        let keys = if self.full.contains(&stream) { None } else { queue.oldest_and_last() };
         if keys == queue.index_keys {
             return;
         }
