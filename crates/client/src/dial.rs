@@ -76,6 +76,21 @@ struct MonitoredStream {
     activity: Arc<Activity>,
 }
 
+impl MonitoredStream {
+    /// Replaces the failure of a write before the first read with `success`. The server has closed
+    /// the connection, and only the read tells why, such as by a TLS alert.
+    fn unless_unread<T>(
+        &self,
+        outcome: Poll<io::Result<T>>,
+        success: impl FnOnce() -> T,
+    ) -> Poll<io::Result<T>> {
+        match outcome {
+            Poll::Ready(Err(_)) if self.first_read.is_some() => Poll::Ready(Ok(success())),
+            outcome => outcome,
+        }
+    }
+}
+
 impl Drop for MonitoredStream {
     fn drop(&mut self) {
         self.activity.is_closed.store(true, Ordering::Relaxed);
@@ -125,7 +140,8 @@ impl AsyncWrite for MonitoredStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write(cx, bytes)
+        let outcome = Pin::new(&mut self.inner).poll_write(cx, bytes);
+        self.unless_unread(outcome, || bytes.len())
     }
 
     fn poll_write_vectored(
@@ -133,7 +149,8 @@ impl AsyncWrite for MonitoredStream {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write_vectored(cx, slices)
+        let outcome = Pin::new(&mut self.inner).poll_write_vectored(cx, slices);
+        self.unless_unread(outcome, || slices.iter().map(|slice| slice.len()).sum())
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -141,7 +158,8 @@ impl AsyncWrite for MonitoredStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(cx)
+        let outcome = Pin::new(&mut self.inner).poll_flush(cx);
+        self.unless_unread(outcome, || ())
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -246,8 +264,7 @@ pub async fn dial(
     // Wait for the server's first bytes, which must be its HTTP/2 preface.
     let first_read = match tokio::time::timeout_at(deadline, preface).await {
         Ok(Ok(first_read)) => first_read,
-        // A write failed, so the connection was dropped before the first read.
-        Ok(Err(_)) => return Err(preface_error("write: broken pipe", Cause::Closed)),
+        Ok(Err(_)) => return Err(preface_error("EOF", Cause::Closed)),
         Err(_) => {
             let waited = gocompat::format_duration(timeout);
             let reason = format!("read {local}->{peer}: no response within {waited}");
@@ -530,6 +547,27 @@ mod tests {
         assert_eq!(pings(0, 6), None);
         assert_eq!(pings(2, 0), Some((seconds(10), seconds(20))));
         assert_eq!(pings(11, 6), Some((seconds(11), seconds(6))));
+    }
+
+    #[tokio::test]
+    async fn last_words_of_a_server_are_read_although_a_write_has_failed() {
+        use tokio::io::AsyncWriteExt as _;
+
+        let (client, mut server) = tokio::io::duplex(64);
+        server.write_all(b"HTTP/1.1 400 Bad Request\r\n").await.unwrap();
+        drop(server);
+
+        let (sender, first_read) = oneshot::channel();
+        let stream = MonitoredStream {
+            inner: Box::new(client),
+            first_read: Some(sender),
+            activity: Arc::default(),
+        };
+        let endpoint = endpoint(&Address::parse("localhost:1"), &Config::default());
+        let connector = OneShotConnector(Some(TokioIo::new(stream)));
+        let _channel = endpoint.connect_with_connector(connector).await.unwrap();
+
+        assert_eq!(first_read.await, Ok(Ok(Some(Cause::UnexpectedHttp1))));
     }
 
     #[test]
