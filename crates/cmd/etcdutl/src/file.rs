@@ -59,6 +59,20 @@ pub fn must_exist(path: &Path) -> Result<(), Exit> {
     }
 }
 
+/// Checks that `path` is no directory or pipe, which would otherwise be reported as damage.
+fn must_be_regular(path: &Path) -> Result<(), Exit> {
+    let problem = match std::fs::metadata(path) {
+        Ok(metadata) if metadata.is_dir() => {
+            "is a directory; a data directory has its database in member/snap/db"
+        }
+        Ok(metadata) if !metadata.is_file() => {
+            "is not a regular file; a database cannot be read in sequence, so save it to a file first"
+        }
+        _ => return Ok(()),
+    };
+    Err(Exit::error(format!("{} {problem}", path.display())))
+}
+
 /// Checks that a file is not compressed or an archive, which would otherwise be reported as damage.
 /// Leaves it to the caller to report a file that cannot be read.
 ///
@@ -120,6 +134,7 @@ pub fn open_with(
     timeout: Duration,
     visit: bolt::PairVisitor<'_>,
 ) -> Result<Db, Exit> {
+    must_be_regular(path)?;
     must_be_unpacked(path).map_err(Exit::error)?;
 
     // Verify a member's backend against its page checksums, so that no tool copies damaged data.
@@ -149,8 +164,8 @@ pub fn open_with(
 /// Returns the error for a database that another process has locked.
 pub fn locked_error(path: &Path) -> Exit {
     Exit::error(format!(
-        "timeout: {} is locked, probably by a running server; stop the server, or use etcdctl \
-         instead",
+        "timeout: {} is locked, probably by a running server; stop the server, or query it \
+         with etcdctl --endpoints instead of reading its file",
         path.display()
     ))
 }

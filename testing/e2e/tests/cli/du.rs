@@ -107,6 +107,8 @@ async fn du_of_a_snapshot_equals_that_of_its_member() {
 
     let live = ["--depth 2", "/app/0"].map(|args| (args, du(&etcdctl, args)));
     etcdctl.fails(&format!("du {backend}"), "is locked");
+    etcdctl.fails(&format!("du --snapshot {}", dir.join("data").display()), "in member/snap/db");
+    etcdctl.fails("du --snapshot /dev/null", "save it to a file first");
     server.stop();
 
     for (args, mut expected) in live {
