@@ -36,6 +36,7 @@ fn top_and_ui_print_json() {
     assert_eq!(top["usage"]["largestPrefixes"][0]["name"], "/app/");
     assert_eq!(top["usage"]["largestPrefixes"][0]["isCut"], false);
     assert_eq!(top["limits"], json!([]));
+    assert_eq!(top["usage"]["busiestClients"], json!([]), "its own polls are no load");
 
     let link = RunningTool::start(&our_etcdctl(), &server.client_url(), "ui -w json").next();
     assert!(parse(&link)["url"].as_str().unwrap().starts_with("http://127.0.0.1:"));
@@ -67,9 +68,9 @@ fn member_replace_prints_each_step_and_settings_that_work() {
     assert_eq!((&added["step"], &start["step"]), (&json!("added"), &json!("start")));
     assert_eq!(start["join"], old.launch().peer_url());
 
-    let setting =
-        |flag: &str| format!("--{flag}={}", start[flag.replace('-', "_")].as_str().unwrap());
-    let flags = ["--initial-cluster-state=existing", &setting("name"), &setting("initial-cluster")];
+    let name = format!("--name={}", start["name"].as_str().unwrap());
+    let members = format!("--initial-cluster={}", start["initialCluster"].as_str().unwrap());
+    let flags = ["--initial-cluster-state=existing", &name, &members];
     let _new = new.with_flags(&flags).start();
 
     for (step, id) in

@@ -175,7 +175,9 @@ impl Page {
 /// Returns the findings that `top` shows.
 pub fn problems(diagnostics: &Diagnostics) -> Vec<Finding> {
     let mut problems = doctor::once_each(&doctor::diagnose(diagnostics));
-    problems.retain(|finding| finding.severity != Severity::Note || finding.check == "metrics");
+    // These notes say what could not be checked.
+    let is_gap = |finding: &Finding| matches!(finding.check, "metrics" | "clients");
+    problems.retain(|finding| finding.severity != Severity::Note || is_gap(finding));
     problems
 }
 

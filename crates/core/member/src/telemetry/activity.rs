@@ -136,8 +136,12 @@ impl Activity {
 /// Returns whether the gRPC method at `path` is one that the console and `top` poll. Their polls do
 /// not count as traffic, because the observer would be the busiest client of a quiet cluster.
 pub fn is_monitoring(path: &str) -> bool {
-    matches!(path, "/etcdserverpb.Maintenance/Status" | "/etcdserverpb.Cluster/MemberList")
-        || path.starts_with("/oxetcdpb.Usage/")
+    const POLLED: [&str; 3] = [
+        "/etcdserverpb.Maintenance/Status",
+        "/etcdserverpb.Cluster/MemberList",
+        "/etcdserverpb.Lease/LeaseLeases",
+    ];
+    POLLED.contains(&path) || path.starts_with("/oxetcdpb.Usage/")
 }
 
 /// Returns the prefix under which a request is counted: up to two directories of its first key, or
