@@ -106,6 +106,13 @@ impl ClientRegistry {
         let connection = self.open.lock().get(&caller.connection).cloned();
         let chain = connection.as_ref().and_then(|connection| connection.chain.as_ref());
 
+        tracing::warn!(
+            "remote-addr" = remote.map(|remote: SocketAddr| remote.to_string()),
+            "cert-name" = chain.map(|chain| chain.summary().names.primary()),
+            user,
+            "rejected login on client endpoint"
+        );
+
         let client = ClientRejection {
             host: host(remote),
             user,
