@@ -450,7 +450,7 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let timed = ctl.timed();
     let id = member_id(&ctl, &timed, &call.arg(0), bad_member_id)?;
-    let response = ctl.block_on(timed.send(pb::MemberPromoteRequest { id }));
+    let response = ctl.block_on(crate::learner::promote(&timed, id));
 
     let is_behind = response.as_ref().is_err_and(|e| e.is(&api::Error::LearnerNotReady));
     if is_behind

@@ -1,14 +1,15 @@
-//! Recognizes replicas, and explains why a learner cannot be promoted yet. The server's error
-//! cannot say so, because clients match on its text.
+//! Recognizes replicas, promotes learners, and explains why one cannot be promoted yet. The
+//! server's error cannot say so, because clients match on its text.
 
 use crate::globals::Ctl;
 use crate::web;
 use api::pb::etcdserverpb as pb;
+use client::Client;
 use serde_json::Value;
 
 /// Returns whether the learner at the one endpoint of `client` is a running replica. Other learners
 /// reject MemberList.
-pub async fn is_replica(client: &client::Client) -> bool {
+pub async fn is_replica(client: &Client) -> bool {
     client.send(pb::MemberListRequest { linearizable: false }).await.is_ok()
 }
 
@@ -60,4 +61,22 @@ fn lag_text(vars: &str, learner: &pb::Member) -> Option<String> {
         _ => format!("has not connected to the current leader; {check}"),
     };
     Some(format!("learner {id} {text}"))
+}
+
+/// Promotes learner `id`. Repeats the request at the leader if the member cannot forward it, as for
+/// the user of a client certificate.
+pub async fn promote(client: &Client, id: u64) -> Result<pb::MemberPromoteResponse, client::Error> {
+    let request = pb::MemberPromoteRequest { id };
+    let refusal = match client.send(request).await {
+        Err(e) if e.is(&api::Error::NotLeader) => e,
+        response => return response,
+    };
+
+    let leader = client.status().await?.leader;
+    let members = client.send(pb::MemberListRequest { linearizable: false }).await?.members;
+    let leader = members.iter().find(|member| member.id == leader);
+    match leader.and_then(|leader| leader.client_ur_ls.first()) {
+        Some(url) => client.with_endpoint(url).send(request).await,
+        None => Err(refusal),
+    }
 }

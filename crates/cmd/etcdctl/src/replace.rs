@@ -332,7 +332,7 @@ impl Replacement<'_> {
             self.refuse_replica(new).await?;
 
             // The server checks only the learner's log, which can be current although it is down.
-            match self.timed().send(pb::MemberPromoteRequest { id: new.id }).await {
+            match learner::promote(&self.timed(), new.id).await {
                 Ok(_) => return Ok(self.report_member("promoted", new.id, "promoted")?),
                 Err(e) if e.is(&api::Error::LearnerNotReady) => {}
                 // With `--join` or `--autopilot`, the learner may just have been promoted.

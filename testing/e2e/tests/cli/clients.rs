@@ -284,6 +284,28 @@ fn failed_login_has_the_certificate_of_its_connection() {
     wait_for_row(&root, "rejections", json!({"user": "alice", "certificate": {"name": "app"}}));
     let (_, finding) = wait_for_finding(&root, "client-rejected");
     assert_contains(&finding["problem"], "\"alice\" at 127.0.0.1 (login)");
+
+    // Without the root role, `top` must not imply that it has checked the clients.
+    wait_until("a note in top", || {
+        let top = report(&app, "top --interval=100ms");
+        find(&top["findings"], &json!({"check": "clients"}))
+    });
+}
+
+#[test]
+fn user_of_a_certificate_promotes_through_a_follower() {
+    let pki = Pki::new("clients-promote");
+    let cluster = pki.start(&[oxetcd_binary(), oxetcd_binary()], &["--bcrypt-cost=4"]);
+    let root = pki.admin(&cluster);
+    root.ok("user add root:secret");
+    root.ok("auth enable");
+
+    // Only the leader checks the member, so this error shows that the request has reached it.
+    let flags = pki.flags(&pki.new.issue(&CertSpec::client("root", "root")));
+    for member in 0..2 {
+        let etcdctl = Etcdctl::new(&cluster.url(member)).with(&flags);
+        etcdctl.fails("member promote m1", "can only promote a learner member");
+    }
 }
 
 #[test]

@@ -192,6 +192,15 @@ impl<T> Member<T> {
     fn promote(&mut self, promotion: PendingPromotion<T>) -> Result<(), Rejected<T>> {
         let id = promotion.id;
         if self.raft.basic_status().role != Role::Leader {
+            // The leader authorizes a forwarded promotion by its token, so it would refuse the user
+            // of a client certificate until the request has timed out.
+            let principal = &promotion.principal;
+            let has_only_certificate =
+                principal.user_name().is_some() && principal.token().is_none();
+            if has_only_certificate && self.applied.auth().is_enabled() {
+                return Err((promotion.responder, api::Error::NotLeader));
+            }
+
             let request = Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 });
             self.forward(promotion.responder, promotion.principal, request);
             return Ok(());
