@@ -165,7 +165,7 @@ pub fn open_with(
 pub fn locked_error(path: &Path) -> Exit {
     Exit::error(format!(
         "timeout: {} is locked, probably by a running server; stop the server, or query it \
-         with etcdctl --endpoints instead of reading its file",
+         with etcdctl instead of reading its file",
         path.display()
     ))
 }
