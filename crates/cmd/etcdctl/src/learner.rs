@@ -74,9 +74,14 @@ pub async fn promote(client: &Client, id: u64) -> Result<pb::MemberPromoteRespon
 
     let leader = client.status().await?.leader;
     let members = client.send(pb::MemberListRequest { linearizable: false }).await?.members;
-    let leader = members.iter().find(|member| member.id == leader);
-    match leader.and_then(|leader| leader.client_ur_ls.first()) {
-        Some(url) => client.with_endpoint(url).send(request).await,
-        None => Err(refusal),
-    }
+    let leader = members.into_iter().find(|member| member.id == leader);
+
+    // Only a TLS connection presents the certificate.
+    let mut urls = leader.unwrap_or_default().client_ur_ls;
+    urls.retain(|url| url.starts_with("https:") || url.starts_with("unixs:"));
+    let Some(first) = urls.first() else { return Err(refusal) };
+
+    let at_leader = client.with_endpoint(first);
+    at_leader.set_endpoints(&urls)?;
+    at_leader.send(request).await
 }
