@@ -9,6 +9,7 @@ use grpc::{Caller, MemberApi as _};
 use member::audit::Category;
 use member::repair::Order;
 use member::{Input, Principal, Response};
+use std::sync::mpsc::TrySendError;
 use tokio::sync::oneshot;
 
 impl grpc::RecoveryApi for Handler {
@@ -55,14 +56,17 @@ impl Handler {
     ) -> Result<Assessment, Error> {
         self.require_admin(principal).await?;
 
-        // A full inbox drops the responder, which closes `response`.
         let (out, response) = oneshot::channel();
         let responder = Responder::callback(move |outcome| {
             let _ = out.send(outcome);
         });
-        let _ = self.inbox.try_send(Input::Recovery { responder, order }.into());
+        let sent = self.inbox.try_send(Input::Recovery { responder, order }.into());
+        if matches!(sent, Err(TrySendError::Full(_))) {
+            return Err(Error::RequestTooManyRequests);
+        }
 
-        match response.await.unwrap_or(Err(Error::RequestTooManyRequests))? {
+        // A member that accepts an order may stop before it has responded.
+        match response.await.unwrap_or(Err(Error::Stopped))? {
             Response::Recovery(assessment) => Ok(*assessment),
             _ => Err(Error::Other("internal error: unexpected response to a recovery".into())),
         }
