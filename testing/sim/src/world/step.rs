@@ -19,6 +19,10 @@ impl World {
             return self.on_fatal_error(&Fatal::Io("simulated power loss".into()));
         }
 
+        // The member may check for space in this step, and then misses what a job frees until its
+        // next tick.
+        self.wal_may_be_full(0);
+
         let (Some(member), Some(wal)) = (&mut self.member, &mut self.wal) else {
             return Err("the member is not running".into());
         };
