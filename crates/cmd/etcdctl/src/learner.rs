@@ -79,9 +79,24 @@ pub async fn promote(client: &Client, id: u64) -> Result<pb::MemberPromoteRespon
     // Only a TLS connection presents the certificate.
     let mut urls = leader.unwrap_or_default().client_ur_ls;
     urls.retain(|url| url.starts_with("https:") || url.starts_with("unixs:"));
-    let Some(first) = urls.first() else { return Err(refusal) };
+    let Some(first) = urls.first() else {
+        hint_at_leader("advertises no TLS URL");
+        return Err(refusal);
+    };
 
     let at_leader = client.with_endpoint(first);
     at_leader.set_endpoints(&urls)?;
-    at_leader.send(request).await
+
+    let response = at_leader.send(request).await;
+    if response.as_ref().is_err_and(client::Error::is_timeout) {
+        hint_at_leader(&format!("did not respond at {}", cli::advice::masked(&urls.join(","))));
+    }
+    response
+}
+
+fn hint_at_leader(problem: &str) {
+    cli::advice::hint(format!(
+        "only the leader accepts a promotion by the user of a client certificate, and it \
+         {problem}; pass an address at which you reach the leader as --endpoints"
+    ));
 }

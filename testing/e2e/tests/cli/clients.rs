@@ -37,13 +37,21 @@ impl Pki {
     }
 
     fn start(&self, binaries: &[PathBuf], flags: &[&str]) -> TestCluster {
-        let server = self.new.issue(&CertSpec::both("server", "etcd", &["127.0.0.1"]));
+        self.start_with(binaries, |launch| launch.with_flags(flags))
+    }
+
+    fn start_with(
+        &self,
+        binaries: &[PathBuf],
+        configure: impl Fn(Launch) -> Launch,
+    ) -> TestCluster {
+        let server = self.new.issue(&CertSpec::both("server", "etcd", &["127.0.0.1", "localhost"]));
         let [cert, key] = server.flags("cert-file", "key-file");
         let trusted = format!("--trusted-ca-file={}", self.dir.join("trusted.crt").display());
 
         TestCluster::bootstrap_with(binaries, self.dir.path(), |_, launch| {
             let tls = [cert.as_str(), &key, &trusted, "--client-cert-auth"];
-            launch.with_tls(true, false).with_flags(&tls).with_flags(flags)
+            configure(launch.with_tls(true, false).with_flags(&tls))
         })
     }
 
@@ -295,7 +303,13 @@ fn failed_login_has_the_certificate_of_its_connection() {
 #[test]
 fn user_of_a_certificate_promotes_through_a_follower() {
     let pki = Pki::new("clients-promote");
-    let cluster = pki.start(&[oxetcd_binary(), oxetcd_binary()], &["--bcrypt-cost=4"]);
+    let closed = format!("127.0.0.1:{}", free_port());
+    let cluster = pki.start_with(&[oxetcd_binary(), oxetcd_binary()], |launch| {
+        // A member sorts its URLs, so the one that works comes last.
+        let port = launch.client_port;
+        let urls = format!("http://{closed},https://{closed},https://localhost:{port}");
+        launch.with_flags(&["--bcrypt-cost=4", &format!("--advertise-client-urls={urls}")])
+    });
     let root = pki.admin(&cluster);
     root.ok("user add root:secret");
     root.ok("auth enable");
@@ -306,6 +320,27 @@ fn user_of_a_certificate_promotes_through_a_follower() {
         let etcdctl = Etcdctl::new(&cluster.url(member)).with(&flags);
         etcdctl.fails("member promote m1", "can only promote a learner member");
     }
+}
+
+#[test]
+fn promotion_through_a_follower_names_the_unreachable_urls_of_the_leader() {
+    let pki = Pki::new("clients-promote");
+    let closed = format!("https://127.0.0.1:{}", free_port());
+    let flags = ["--bcrypt-cost=4", &format!("--advertise-client-urls={closed}")];
+    let cluster = pki.start(&[oxetcd_binary(), oxetcd_binary()], &flags);
+    let root = pki.admin(&cluster);
+    root.ok("user add root:secret");
+    root.ok("auth enable");
+
+    let flags = pki.flags(&pki.new.issue(&CertSpec::client("root", "root")));
+    wait_until("the hint", || {
+        let outputs = [0, 1].map(|member| {
+            let etcdctl = Etcdctl::new(&cluster.url(member)).with(&flags);
+            etcdctl.run("--command-timeout=2s member promote m1")
+        });
+        println!("{outputs:?}");
+        outputs.into_iter().find(|o| o.err.contains(&format!("did not respond at {closed}")))
+    });
 }
 
 #[test]

@@ -277,6 +277,29 @@ fn members_are_added_promoted_and_removed() {
     assert!(cluster.sent_types.contains(&(MessageType::MsgApp as i32)));
 }
 
+/// The leader could not authorize the request, because only a token is forwarded.
+#[test]
+fn follower_refuses_a_promotion_by_the_user_of_a_certificate() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    let follower = if leader == 1 { 2 } else { 1 };
+    let root = revocation::client("root", None, None);
+    let promote = Request::MemberPromote(pb::MemberPromoteRequest { id: 99 });
+
+    // Without auth, the leader needs no user.
+    let request_id = cluster.submit_as(follower, &root, promote.clone());
+    cluster.serve_forward(follower).unwrap_err();
+    assert_eq!(cluster.responses[&request_id], Err(api::Error::MemberNotFound));
+
+    revocation::set_up(&mut cluster, leader);
+    cluster.advance(TICK_MS);
+    for (id, error) in [(follower, api::Error::NotLeader), (leader, api::Error::MemberNotFound)] {
+        let request_id = cluster.submit_as(id, &root, promote.clone());
+        assert_eq!(cluster.responses.remove(&request_id), Some(Err(error)));
+    }
+    assert!(cluster.node(follower).forwards.is_empty());
+}
+
 #[test]
 fn membership_changes_that_risk_quorum_are_rejected() {
     let mut cluster = Cluster::new(&[1, 2, 3]);

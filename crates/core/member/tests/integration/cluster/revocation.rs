@@ -77,13 +77,13 @@ fn apply(cluster: &mut Cluster, leader: u64, requests: impl IntoIterator<Item = 
 }
 
 /// Enables authentication. User `alice` has role `r`, which may read the keys `a` and `b`.
-fn set_up(cluster: &mut Cluster, leader: u64) {
+pub(super) fn set_up(cluster: &mut Cluster, leader: u64) {
     let users = [add_user("root", HASH), grant_role("root", "root"), add_user("alice", HASH)];
     let role = [add_role("r"), grant_key("r", "a"), grant_key("r", "b"), grant_role("alice", "r")];
     apply(cluster, leader, users.into_iter().chain(role).chain([ENABLE]));
 }
 
-fn client(name: &str, revision: Option<u64>, login_revision: Option<u64>) -> Principal {
+pub(super) fn client(name: &str, revision: Option<u64>, login_revision: Option<u64>) -> Principal {
     Principal::Client(Arc::new(Client {
         user: Ok(User { name: name.into(), revision, login_revision }),
         token: None,
