@@ -77,6 +77,11 @@ fn check_history_of(binary: &Path) {
         "{text}"
     );
     assert!(text.contains("The history ends at revision 4"), "{text}");
+
+    etcdctl.ok("put other y");
+    etcdctl.ok("compaction 9");
+    let text = etcdctl.ok("history config/color");
+    assert!(text.contains("The history begins with the next revision"), "{text}");
 }
 
 #[test]
@@ -86,8 +91,9 @@ fn history_follows_a_key_through_deletions_and_says_where_it_ends() {
 
 #[test]
 fn history_works_with_go_etcd() {
-    let Some(go) = go_etcd("3.7") else { return };
-    check_history_of(&go);
+    for go in ["3.7", "3.6", "3.5"].into_iter().filter_map(go_etcd) {
+        check_history_of(&go);
+    }
 }
 
 /// Runs `args` with `input` on standard input.

@@ -181,7 +181,12 @@ impl Report<'_> {
 
     fn describe_end(&self) -> String {
         let oldest = self.incomplete_revision().unwrap_or(self.history.first);
-        let ends = format!("The history ends at revision {oldest}");
+        let ends = if self.cluster_revision.is_some_and(|current| current < oldest) {
+            "The history begins with the next revision".to_owned()
+        } else {
+            format!("The history ends at revision {oldest}")
+        };
+
         match self.history.end {
             End::Whole if self.history.gaps.is_empty() && self.cluster_revision.is_some() => {
                 "This is the whole history.".into()
