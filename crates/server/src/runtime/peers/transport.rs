@@ -555,14 +555,17 @@ impl LocalMember for PeerHandler {
             return receiver;
         };
 
-        // A full inbox drops the responder, which closes `snapshot`.
         let (opened, snapshot) = oneshot::channel();
         let responder = Responder::Snapshot(opened);
-        let _ = self.inbox.try_send(Input::DatabaseRequest { responder, request }.into());
+        let sent = self.inbox.try_send(Input::DatabaseRequest { responder, request }.into());
+        if matches!(sent, Err(TrySendError::Full(_))) {
+            let _ = out.send(Err(api::Error::RequestTooManyRequests));
+            return receiver;
+        }
 
         let handles = self.handles.clone();
         tokio::spawn(async move {
-            let snapshot = snapshot.await.unwrap_or(Err(api::Error::RequestTooManyRequests));
+            let snapshot = snapshot.await.unwrap_or(Err(api::Error::Stopped));
             let source = snapshot
                 .map(|(snapshot, _)| Arc::new(ScheduledSnapshot { snapshot, handles }) as _);
             let _ = out.send(source);
