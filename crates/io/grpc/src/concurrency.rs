@@ -86,7 +86,7 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
         stream.taken.fetch_add(1, Ordering::Relaxed);
 
         let response = match message {
-            WatchOutput::Response(response) => response,
+            WatchOutput::Response(response) => *response,
             // A burst holds one response per matching watcher. Lock and election watchers on one
             // stream never overlap, so there is only one.
             WatchOutput::Burst(burst) => burst.responses().next().unwrap_or_default(),
@@ -240,7 +240,7 @@ impl<M: MemberApi> Services<M> {
         for create in watches {
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
             let request = pb::WatchRequest { request_union };
-            stream.requests.send(request).await.map_err(|_| Error::Stopped)?;
+            stream.requests.send(Box::new(request)).await.map_err(|_| Error::Stopped)?;
         }
 
         Ok(stream)

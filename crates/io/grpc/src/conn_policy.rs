@@ -359,15 +359,17 @@ impl<S> PolicyStream<S> {
     }
 
     /// Holds the slot and the memory with which the connection was accepted, until it is dropped.
-    pub fn admitted(self, slot: Slot, memory: Reservation) -> PolicyStream<S> {
-        let reservation = Reservation::new(memory.owner());
-        reservation.owner().track(slot.activity);
-        PolicyStream { _slot: Some((slot.permit, memory)), reservation, ..self }
+    pub fn admitted(mut self, slot: Slot, memory: Reservation) -> PolicyStream<S> {
+        self.reservation = Reservation::new(memory.owner());
+        self.reservation.owner().track(slot.activity);
+        self._slot = Some((slot.permit, memory));
+        self
     }
 
     /// Keeps the connection listed until it is dropped, which for a WebSocket is after the upgrade.
-    pub(crate) fn registered(self, registration: Option<Registration>) -> PolicyStream<S> {
-        PolicyStream { _registration: registration, ..self }
+    pub(crate) fn registered(mut self, registration: Option<Registration>) -> PolicyStream<S> {
+        self._registration = registration;
+        self
     }
 
     /// Processes bytes from the client. Returns how many leading bytes hyper may read unchanged.
@@ -520,6 +522,24 @@ impl<S> PolicyStream<S> {
         if let Phase::Http2(http2) = &mut self.phase {
             http2.state.is_write_blocked = is_blocked;
         }
+    }
+}
+
+impl<S> Drop for PolicyStream<S> {
+    /// Keeps the reservation of the open streams until their tasks have had their turn to end.
+    /// Other connections would otherwise take that memory while it is still in use.
+    fn drop(&mut self) {
+        if self.reservation.is_empty() {
+            return;
+        }
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+
+        let reservation = self.reservation.take();
+        runtime.spawn(async move {
+            // A call's task ends first, and then wakes the tasks that it has started.
+            tokio::task::yield_now().await;
+            drop(reservation);
+        });
     }
 }
 

@@ -115,10 +115,13 @@ pub type ChunkStream<T> = BoxStream<'static, Result<T, api::Error>>;
 
 /// The request and response channels of a watch stream. Dropping either one closes the stream in
 /// the member.
+///
+/// Large messages are boxed, because a channel allocates 32 slots at once, and both must fit in the
+/// memory that is reserved for an open stream.
 pub struct WatchStream {
     /// Bounded channel for watch requests. The transport stops reading from the client while it is
     /// full.
-    pub requests: mpsc::Sender<pb::WatchRequest>,
+    pub requests: mpsc::Sender<Box<pb::WatchRequest>>,
     /// Watch responses, in order. The channel closes when the member stops.
     pub responses: mpsc::Receiver<WatchOutput>,
     /// Number of responses that the transport has consumed since the member last read this counter.
@@ -128,7 +131,7 @@ pub struct WatchStream {
 /// A message from the member to a watch stream.
 #[derive(Debug)]
 pub enum WatchOutput {
-    Response(pb::WatchResponse),
+    Response(Box<pb::WatchResponse>),
     /// A batch that expands to one response for each of its watchers.
     Burst(Burst),
     /// The stream's credentials were revoked, or authentication was enabled and it has none.

@@ -305,7 +305,7 @@ impl Stream for WatchResponseStream {
                     if let Some(spans) = &this.spans {
                         spans.on_response(&response);
                     }
-                    break (ResponseBatch::One(response), 1);
+                    break (ResponseBatch::One(*response), 1);
                 }
                 Some(WatchOutput::Burst(burst)) => {
                     this.reserve(&burst);
@@ -344,7 +344,7 @@ pub fn aborted_status() -> Status {
 /// after a half-close. Only dropping the response side ends the stream.
 pub(crate) async fn forward(
     mut incoming: MessageReader,
-    requests: mpsc::Sender<pb::WatchRequest>,
+    requests: mpsc::Sender<Box<pb::WatchRequest>>,
     failed: oneshot::Sender<Status>,
     ledger: WatchLedger,
     spans: Option<WatchSpans>,
@@ -358,7 +358,7 @@ pub(crate) async fn forward(
         // Decode from a slice to copy the fields, so that watchers do not keep a whole frame alive.
         let request = match message {
             Ok(Some(bytes)) => match api::wire::decode::<pb::WatchRequest>(&bytes[..]) {
-                Ok(request) => request,
+                Ok(request) => Box::new(request),
                 Err(e) => break malformed(&e),
             },
             Ok(None) => return,
@@ -437,7 +437,7 @@ mod tests {
         let mut stream = new_stream(incoming, Arc::default(), failure);
 
         drop(failed);
-        responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
+        responses.send(WatchOutput::Response(Box::default())).await.unwrap();
         assert!(stream.next().await.unwrap().is_ok());
         drop(responses);
         assert_eq!(stream.next().await.unwrap().err().unwrap().code(), Code::Unavailable);
@@ -451,7 +451,7 @@ mod tests {
 
         let (live, _) = make_burst(10);
         let history = Burst { is_live: false, ..live.clone() };
-        responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
+        responses.send(WatchOutput::Response(Box::default())).await.unwrap();
         responses.send(WatchOutput::Burst(history)).await.unwrap();
         for _ in 0..=BACKLOG_ITEMS {
             responses.send(WatchOutput::Burst(live.clone())).await.unwrap();

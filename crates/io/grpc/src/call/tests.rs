@@ -75,12 +75,12 @@ impl MemberApi for FakeMember {
     }
 
     fn watch(&self, _: Caller, _: String, _: crate::Owner) -> WatchStream {
-        let (requests, mut incoming) = mpsc::channel::<pb::WatchRequest>(1);
+        let (requests, mut incoming) = mpsc::channel(1);
         let (out, responses) = mpsc::channel(1);
         tokio::spawn(async move {
             while incoming.recv().await.is_some() {
                 let response = pb::WatchResponse { watch_id: 7, ..Default::default() };
-                let _ = out.send(WatchOutput::Response(response)).await;
+                let _ = out.send(WatchOutput::Response(Box::new(response))).await;
             }
             out.closed().await;
         });

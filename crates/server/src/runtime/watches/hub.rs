@@ -270,7 +270,7 @@ async fn forward(
     inbox: &Sender<Message>,
     stream: StreamId,
     client: Client<impl Authenticate>,
-    mut requests: mpsc::Receiver<pb::WatchRequest>,
+    mut requests: mpsc::Receiver<Box<pb::WatchRequest>>,
     responses: mpsc::Sender<WatchOutput>,
     taken: Arc<AtomicUsize>,
 ) {
@@ -319,11 +319,13 @@ async fn forward(
         };
 
         let Some(permit) = admit(&permits, &to_client).await else { break };
+        // Boxed, so that an idle stream does not hold the memory of an authentication.
         let principal = tokio::select! {
             () = to_client.closed() => break,
-            principal = client.admit(&request) => principal,
+            principal = Box::pin(client.admit(&request)) => principal,
         };
 
+        let request = *request;
         let request =
             Box::new(StreamRequest { stream, principal, request, admitted: Ok(()), permit });
         let is_sent = tokio::select! {
@@ -789,7 +791,7 @@ impl Runner {
 
         let started = Instant::now();
         let events = response.events.len();
-        outbox.send(WatchOutput::Response(response), 1, &mut self.batcher);
+        outbox.send(WatchOutput::Response(Box::new(response)), 1, &mut self.batcher);
         self.waiting.insert(stream.0);
 
         match events {

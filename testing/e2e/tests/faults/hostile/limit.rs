@@ -2,6 +2,7 @@
 
 use super::assert_serves;
 use super::memory::gzip;
+use crate::tools::wait_until;
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::frames::{
     HEADERS, call, frame, message_frames, preface_and_settings, stream_window,
@@ -188,6 +189,38 @@ async fn all_attacks_together_stay_below_the_limit() {
     attacks.extend(request_attacks());
 
     assert_survives("all attacks", &attacks).await;
+}
+
+/// A flood is admitted by its reservations before its streams allocate, so the member would
+/// otherwise pass its limit by the difference.
+#[test]
+fn idle_watch_streams_use_no_more_than_they_reserve() {
+    /// What `docs/limits.md` states for an open call, and about 250 bytes for its headers.
+    const RESERVED_BYTES: f64 = 12.25 * 1024.0;
+
+    let dir = TempDir::new("stream-cost");
+    let server = start(&dir, LIMIT_MIB);
+    let metric = |series| {
+        let (_, page) = oxetcd_e2e::http::get(&server.client_address(), "/metrics");
+        oxetcd_e2e::scrape::value(&page, series).unwrap()
+    };
+    let frames = Box::new(|id, _| call(id, request::WATCH, &[]));
+    let attack = Attack { name: "idle streams", connections: 2, streams: 2000, frames };
+    let open_up_to = |total: f64| {
+        let connections = attack.launch(&server);
+        wait_until("all streams", || {
+            (metric("etcd_debugging_mvcc_watch_stream_total") == total).then_some(())
+        });
+        (connections, metric("go_memstats_alloc_bytes"))
+    };
+
+    // The first streams also pay for what each thread allocates once.
+    let (_first, bytes_before) = open_up_to(4000.0);
+    let (_second, bytes_after) = open_up_to(8000.0);
+
+    let bytes_per_stream = (bytes_after - bytes_before) / 4000.0;
+    println!("{bytes_per_stream} bytes per stream");
+    assert!(bytes_per_stream < RESERVED_BYTES, "{bytes_per_stream} bytes per stream");
 }
 
 #[tokio::test]
