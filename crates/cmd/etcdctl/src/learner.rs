@@ -74,13 +74,13 @@ pub async fn promote(client: &Client, id: u64) -> Result<pb::MemberPromoteRespon
 
     let leader = client.status().await?.leader;
     let members = client.send(pb::MemberListRequest { linearizable: false }).await?.members;
-    let leader = members.into_iter().find(|member| member.id == leader);
+    let leader = members.into_iter().find(|member| member.id == leader).unwrap_or_default();
 
     // Only a TLS connection presents the certificate.
-    let mut urls = leader.unwrap_or_default().client_ur_ls;
+    let mut urls = leader.client_ur_ls;
     urls.retain(|url| url.starts_with("https:") || url.starts_with("unixs:"));
     let Some(first) = urls.first() else {
-        hint_at_leader("advertises no TLS URL");
+        hint_at_leader(&leader.name, "advertises no TLS URL");
         return Err(refusal);
     };
 
@@ -89,14 +89,14 @@ pub async fn promote(client: &Client, id: u64) -> Result<pb::MemberPromoteRespon
 
     let response = at_leader.send(request).await;
     if response.as_ref().is_err_and(client::Error::is_timeout) {
-        hint_at_leader(&format!("did not respond at {}", cli::advice::masked(&urls.join(","))));
+        hint_at_leader(&leader.name, &format!("did not respond at {}", urls.join(",")));
     }
     response
 }
 
-fn hint_at_leader(problem: &str) {
-    cli::advice::hint(format!(
-        "only the leader accepts a promotion by the user of a client certificate, and it \
-         {problem}; pass an address at which you reach the leader as --endpoints"
-    ));
+fn hint_at_leader(name: &str, problem: &str) {
+    cli::advice::hint(cli::advice::masked(&format!(
+        "the user of a client certificate must promote at the leader, {name}, which {problem}; set \
+         --endpoints to only an address at which you reach it"
+    )));
 }
