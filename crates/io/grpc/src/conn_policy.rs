@@ -534,9 +534,13 @@ impl<S> Drop for PolicyStream<S> {
         }
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
 
+        // The accountant may still choose this connection, which must not count as an eviction.
         let reservation = self.reservation.take();
+        reservation.owner().close();
+
+        // h2 has already woken the calls, and a network thread runs tasks in that order. The yield
+        // is for the tasks that the calls wake in turn.
         runtime.spawn(async move {
-            // A call's task ends first, and then wakes the tasks that it has started.
             tokio::task::yield_now().await;
             drop(reservation);
         });

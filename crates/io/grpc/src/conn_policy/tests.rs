@@ -223,7 +223,7 @@ async fn incomplete_preface_times_out() {
     for (sent, is_unlimited) in [(&b""[..], false), (b"PRI * HTTP/2", false), (b"", true)] {
         let mut conn = TestConnection::before_preface();
         if is_unlimited {
-            conn.server = PolicyStream::new(conn.server.stream, None, None);
+            conn.server.min_time = None;
         }
 
         let begin = Instant::now();

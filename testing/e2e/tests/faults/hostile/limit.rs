@@ -96,6 +96,11 @@ fn request_attacks() -> Vec<Attack> {
         frame(HEADERS, 4, id, &[&call(id, request::RANGE, &[])[9..], &more].concat())
     };
     let idle = |id, _| call(id, request::WATCH, &[]);
+    let small_watchers = |id, _| {
+        let create = request::create(request::watch("idle", "")).encode_to_vec();
+        let creates = message_frames(id, false, &create, false).repeat(3);
+        [call(id, request::WATCH, &[]), creates].concat()
+    };
     let large_watcher = request::create(request::watch(&"k".repeat(2_000_000), ""));
 
     vec![
@@ -112,6 +117,12 @@ fn request_attacks() -> Vec<Attack> {
             frames: Box::new(large_headers),
         },
         Attack { name: "idle streams", connections: 50, streams: 2000, frames: Box::new(idle) },
+        Attack {
+            name: "small watchers",
+            connections: 25,
+            streams: 2000,
+            frames: Box::new(small_watchers),
+        },
         Attack::compressed("empty operations", request::TXN, &b"\x12\x00".repeat(100_000)),
         Attack::compressed("large watchers", request::WATCH, &large_watcher.encode_to_vec()),
     ]
@@ -220,7 +231,10 @@ fn idle_watch_streams_use_no_more_than_they_reserve() {
 
     let bytes_per_stream = (bytes_after - bytes_before) / 4000.0;
     println!("{bytes_per_stream} bytes per stream");
-    assert!(bytes_per_stream < RESERVED_BYTES, "{bytes_per_stream} bytes per stream");
+    assert!(
+        (1024.0..RESERVED_BYTES).contains(&bytes_per_stream),
+        "{bytes_per_stream} bytes per stream"
+    );
 }
 
 #[tokio::test]
