@@ -120,7 +120,8 @@ fn member_starts_with_its_data_and_its_history() {
         let digests = status["running"]["digests"].as_object().unwrap();
         assert!(digests.values().any(|digest| *digest == release.digest), "{body}");
 
-        // A provenance that was set aside has no lineage, and a backend with another stamp is a copy.
+        // A provenance that was set aside has no lineage, and a backend with another stamp is a
+        // copy.
         let provenance = &status["running"]["provenance"];
         assert_eq!(provenance["lineage"], release.lineage);
         assert_eq!(provenance["copied_at"], 0);
