@@ -37,7 +37,8 @@ const ATTEMPTS: usize = 4;
 const INDEX_WARNING_PERCENT: usize = 80;
 
 /// Checks whether a member would start with these settings, and what it would do differently from
-/// Go etcd. The stack of the calling thread must be as large as that of [`super::thread`].
+/// Go etcd. The stack of the calling thread must be as large as that of
+/// [`crate::runtime::thread`].
 pub fn run(loaded: LoadedConfig, verify: Verify) -> Report {
     let LoadedConfig { config, mut logs, failure, only_in_oxetcd } = loaded;
     platform::volunteer_for_oom_kill();
