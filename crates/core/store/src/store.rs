@@ -67,7 +67,7 @@ pub struct Options {
     /// Path of the side file with the page checksums, or `None` to not verify pages.
     pub checksums: Option<PathBuf>,
     /// Whether to keep the writes of each entry for [`Store::take_deltas`], and to compute
-    /// [`Point::digest`].
+    /// `Point::digest`.
     pub capture_writes: bool,
     pub memory_limits: MemoryLimits,
 }

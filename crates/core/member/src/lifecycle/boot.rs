@@ -1,6 +1,6 @@
 //! Member startup, from a new data directory or from one left by a crash, a clean stop or Go etcd.
 //!
-//! A member with a WAL starts in three steps: [`inspect`] reads the files, [`Facts::decide`]
+//! A member with a WAL starts in three steps: `inspect` reads the files, [`Facts::decide`]
 //! chooses from a table, and this module acts. The member then runs with: raft snapshot ≤ backend
 //! consistent index ≤ last WAL entry. Conf changes at or below the consistent index are not applied
 //! to raft again, because the `members` bucket reflects them.

@@ -1,6 +1,6 @@
 //! Decides how a member with a WAL starts. `docs/design/recovery.md` explains each row.
 
-/// What [`inspect`](super::inspection::inspect) has found, and the flags that matter.
+/// What `inspect` has found, and the flags that matter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Facts {
     pub backend: Backend,
