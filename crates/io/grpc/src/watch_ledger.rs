@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tonic::Status;
 
-/// Bytes of a response to a request while it waits in the stream's outbox.
-const RESPONSE_COST: usize = size_of::<crate::member_api::WatchOutput>() + 64;
+/// Bytes of a response to a request while it waits in the stream's outbox: its slot and its box.
+const RESPONSE_COST: usize =
+    size_of::<crate::member_api::WatchOutput>() + size_of::<pb::WatchResponse>() + 64;
 /// Maximum number of unread responses whose memory is charged to a Watch stream. The member stops
 /// taking the stream's requests at about this many.
 const UNREAD_MAX: usize = 1100;
