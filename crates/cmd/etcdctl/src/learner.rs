@@ -74,7 +74,9 @@ pub async fn promote(client: &Client, id: u64) -> Result<pb::MemberPromoteRespon
 
     let leader = client.status().await?.leader;
     let members = client.send(pb::MemberListRequest { linearizable: false }).await?.members;
-    let leader = members.into_iter().find(|member| member.id == leader).unwrap_or_default();
+    let Some(leader) = members.into_iter().find(|member| member.id == leader) else {
+        return Err(refusal);
+    };
 
     // Only a TLS connection presents the certificate.
     let mut urls = leader.client_ur_ls;
