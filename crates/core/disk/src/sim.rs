@@ -263,6 +263,14 @@ impl SimDisk {
         Some(lost as u64)
     }
 
+    /// Returns whether these `bytes` of a file would be the same after a power loss.
+    pub fn is_content_durable(&self, path: &Path, bytes: std::ops::Range<usize>) -> bool {
+        let state = self.state();
+        let Some(Node::File(id)) = state.names.get(path) else { return false };
+        let Inode { current, synced, .. } = &state.inodes[id];
+        current.get(bytes.clone()) == synced.get(bytes)
+    }
+
     /// Returns whether the directory entry at `path` would be the same after a power loss.
     pub fn is_name_durable(&self, path: &Path) -> bool {
         let state = self.state();

@@ -539,8 +539,9 @@ impl World {
             node.shadow.check_recovered(&found).map_err(|e| format!("{id:x}: {e}"))?;
         }
 
-        durability::check_wal(&node.disk).map_err(|e| format!("{id:x} after restart: {e}"))?;
-        durability::check_segment_names(&node.disk)
+        durability::check_wal(&node.disk)
+            .and_then(|()| durability::check_segment_names(&node.disk))
+            .and_then(|()| durability::check_meta_pages(&node.disk, self.plan.page_size))
             .map_err(|e| format!("{id:x} after restart: {e}"))?;
         node.shadow = found;
 

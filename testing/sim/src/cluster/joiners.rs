@@ -27,8 +27,8 @@ pub struct Joiners {
     pub lost: BTreeSet<u64>,
     /// Members at whose peer URL a machine without data has started.
     replaced: BTreeSet<u64>,
-    /// Time at which each learner was added.
-    added_us: BTreeMap<u64, u64>,
+    /// The time in microseconds, and the index, by which each learner was added.
+    added: BTreeMap<u64, (u64, u64)>,
     /// Index by which the member list last changed, including the members' attributes.
     changed_index: u64,
 }
@@ -229,7 +229,7 @@ impl World {
         let now_us = self.queue.now_us();
         self.joiners.changed_index = index;
         for learner in after.iter().filter(|m| m.is_learner) {
-            self.joiners.added_us.entry(learner.id).or_insert(now_us);
+            self.joiners.added.entry(learner.id).or_insert((now_us, index));
         }
 
         // Every promotion and removal must be justified.
@@ -242,10 +242,19 @@ impl World {
             match after.iter().find(|m| m.id == id) {
                 // The member was promoted.
                 Some(new) if old.is_learner && !new.is_learner => {
-                    let age_us = now_us - self.joiners.added_us[&id];
+                    let (added_us, added_index) = self.joiners.added[&id];
+                    let age_us = now_us - added_us;
                     let is_leader_too_early = !promotes_itself(id) && age_us < STABLE_US;
                     if !has_started(new) || is_leader_too_early {
                         return Err(format!("{new:?} was promoted too early, after {age_us} µs"));
+                    }
+
+                    // The leader requires 90 % of its own WAL, which may lag behind the commits.
+                    let synced = self.nodes[&id].shadow.synced();
+                    if synced < added_index / 2 {
+                        return Err(format!(
+                            "{id:x} was promoted with {synced} of {index} entries"
+                        ));
                     }
                     self.report.promoted_automatically += 1;
                 }

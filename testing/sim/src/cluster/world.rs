@@ -741,6 +741,15 @@ impl World {
             Err(e) => return self.on_fatal_error(id, &e),
         };
 
+        // Go etcd replays the WAL from the last snapshot record, whatever its index.
+        if let Some(recorded) = done.recorded_snapshot
+            && recorded.0 < node.snapshot_index
+            && !node.has_injected_corruption
+        {
+            let newer = node.snapshot_index;
+            return Err(format!("{id:x} recorded raft snapshot {recorded} after {newer}"));
+        }
+
         node.shadow.sync();
         let received = done.received_snapshot.as_ref().map(|metadata| metadata.index);
         let snapshot_index = done.recorded_snapshot.max(received).unwrap_or(LogIndex(0));

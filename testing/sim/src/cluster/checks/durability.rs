@@ -1,11 +1,12 @@
-//! Checks that acknowledged writes are durable on a majority, and that the WAL a member recovers at
+//! Checks that acknowledged writes are durable on a majority, and that what a member recovers at
 //! startup is durable. The `shadow_wal` module checks that durable entries survive a crash.
 
+use crate::cluster::faults::DATABASE;
 use crate::cluster::world::World;
 use api::Term;
 use disk::SimDisk;
 use member::WalTask;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Checks that no WAL data exists only in the page cache, because a restarted member treats its
 /// whole WAL as durable. Random power losses would rarely expose such data, because it is usually
@@ -32,6 +33,18 @@ pub fn check_segment_names(disk: &SimDisk) -> Result<(), String> {
         Some(path) => Err(format!("the directory entry of {} is not durable", path.display())),
         None => Ok(()),
     }
+}
+
+/// Checks that the backend's meta pages are durable, because a restarted member reuses the pages
+/// that their commit has freed. Random power losses would rarely come before the next flush.
+///
+/// # Errors
+/// Fails if a killed process has left a commit that is still only in the page cache.
+pub fn check_meta_pages(disk: &SimDisk, page_size: u32) -> Result<(), String> {
+    if !disk.is_content_durable(Path::new(DATABASE), 0..2 * page_size as usize) {
+        return Err("a meta page of the backend is only in the page cache".into());
+    }
+    Ok(())
 }
 
 fn segments(disk: &SimDisk) -> impl Iterator<Item = PathBuf> + use<> {
