@@ -208,9 +208,11 @@ const SIMULATIONS: [Simulation; 10] = [
     ("--hangs", sim::cluster::hangs::MUTANTS, sim::cluster::hangs::run),
 ];
 
-/// The exhaustive models, each with the mutants that it must detect in addition to a simulation.
-const MODELS: [(Simulation, std::ops::Range<u64>); 2] = [
-    (("--rules", sim::rules::SHARED_MUTANTS, sim::rules::run), 0..3),
+/// The mutants that the exhaustive models must detect, each group with the models to try.
+const MODELS: [(Simulation, std::ops::Range<u64>); 4] = [
+    (("--rules", sim::rules::DISPUTE_MUTANTS, sim::rules::run), 0..1),
+    (("--rules", sim::rules::ELECTION_MUTANTS, sim::rules::run), 1..2),
+    (("--rules", sim::rules::BACKUP_MUTANTS, sim::rules::run), 2..3),
     (("--reads", sim::rules::reads::SHARED_MUTANTS, sim::rules::reads::run), 0..7),
 ];
 
@@ -227,9 +229,14 @@ fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
         }
 
         enable_mutant();
-        let violation = models.find_map(|model| run(model, false).err());
+        let violation = models.find_map(|model| Some((model, run(model, false).err()?)));
         failpoint::mutant::switch_to(None).expect("disabling mutants cannot fail");
-        println!("| `{name}` | | {mode} | {:.120} |", violation?);
+
+        let (model, error) = violation?;
+        if sim::rules::MUTANTS.contains(&name) {
+            return Some((format!("{mode} seed {model}"), error));
+        }
+        println!("| `{name}` | | {mode} seed {model} | {error:.120} |");
     }
 
     // Some mutants belong to a simulation other than the cluster simulation.

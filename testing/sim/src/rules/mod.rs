@@ -12,26 +12,26 @@ mod elections;
 pub mod reads;
 
 use crate::disaster::Report;
+use crate::parallel::cpu_count;
 use api::{Identity, MemberId};
-use stateright::{Checker as _, Expectation, HasDiscoveries, Model};
+use stateright::{Checker, Expectation, HasDiscoveries, Model, Property};
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// The mutants that only these models detect.
+/// The mutants that only these models detect. A simulation must detect the others too.
 pub const MUTANTS: &[&str] = &["floorCleared", "emptyVoterAnswers", "disputeOutlivesData"];
-/// The mutants that these models must detect in addition to a simulation.
-pub const SHARED_MUTANTS: &[&str] = &[
+pub const DISPUTE_MUTANTS: &[&str] =
+    &["disputeOutlivesData", "copyCountsAsWitness", "anyMismatchStopsMember", "divergenceIgnored"];
+pub const ELECTION_MUTANTS: &[&str] = &[
+    "floorCleared",
+    "emptyVoterAnswers",
     "floorNeverLowered",
     "floorLoweredByQuorum",
     "forkIgnored",
     "staleProvenanceTrusted",
-    "copyCountsAsWitness",
-    "anyMismatchStopsMember",
-    "divergenceIgnored",
-    "backupLinkCoversLaterUploads",
-    "backupIdleClusterSilent",
-    "backupRetentionDeletesOtherTips",
 ];
+pub const BACKUP_MUTANTS: &[&str] =
+    &["backupLinkCoversLaterUploads", "backupIdleClusterSilent", "backupRetentionDeletesOtherTips"];
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
 
@@ -42,7 +42,7 @@ fn identity(member: usize) -> Identity {
 /// Checks the model with this `number`, of which there are five. The last two are the largest.
 ///
 /// # Errors
-/// Returns the violated property, and the shortest series of actions that violates it.
+/// Returns the violated property, and a series of actions that violates it.
 pub fn run(number: u64, _verbose: bool) -> Result<Report, String> {
     let mutant = active_mutant();
 
@@ -68,9 +68,25 @@ where
     M::State: Hash + Send + Sync + Clone + PartialEq + Debug,
     M::Action: Debug + Clone + PartialEq,
 {
+    let expects_violation = active_mutant().is_some();
     let properties = model.properties();
-    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
+    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures);
 
+    // Breadth-first search finds the shortest violation, but keeps a whole level of states in
+    // memory. For the largest model, that is more than 20 GB.
+    if expects_violation {
+        report(&checker.spawn_bfs().join(), &properties)
+    } else {
+        report(&checker.threads(cpu_count()).spawn_dfs().join(), &properties)
+    }
+}
+
+fn report<M>(checker: &impl Checker<M>, properties: &[Property<M>]) -> Result<Report, String>
+where
+    M: Model,
+    M::State: Hash + Clone + PartialEq,
+    M::Action: Debug + Clone + PartialEq,
+{
     // A violation ends the search early, so it takes precedence over a missing example.
     let (examples, rules): (Vec<_>, Vec<_>) =
         properties.iter().partition(|property| property.expectation == Expectation::Sometimes);
