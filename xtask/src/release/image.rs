@@ -86,7 +86,7 @@ pub fn make(release: &Release, base: &Base) -> Result<Vec<(String, Vec<u8>)>> {
         Base::Busybox(file) => {
             let mut tree = self::runtime(release)?;
             add_busybox(&mut tree, file)?;
-            add_host_file(&mut tree, BASH)?;
+            add_host_file(&mut tree, BASH, BASH)?;
             add_libraries(&mut tree, Path::new(BASH))?;
             Layer::new(&tree.tar(release.time)?)?
         }
@@ -128,9 +128,9 @@ fn runtime(release: &Release) -> Result<Tree> {
     Ok(tree)
 }
 
-/// Copies an executable file of the host to the same path in `tree`.
-fn add_host_file(tree: &mut Tree, path: &str) -> Result<()> {
-    let bytes = std::fs::read(path).map_err(|e| format!("{path}: {e}"))?;
+/// Copies the executable file `source` of the host to `path` in `tree`.
+fn add_host_file(tree: &mut Tree, source: &str, path: &str) -> Result<()> {
+    let bytes = std::fs::read(source).map_err(|e| format!("{source}: {e}"))?;
     tree.file(path.trim_start_matches('/'), bytes, 0o755);
     Ok(())
 }
@@ -145,10 +145,27 @@ fn add_libraries(tree: &mut Tree, program: &Path) -> Result<()> {
         return Err(format!("{} {cause}: {}", program.display(), missing.trim()).into());
     }
 
-    for library in listing.split_whitespace().filter(|word| word.starts_with('/')) {
-        add_host_file(tree, library)?;
+    for (source, path) in place_libraries(&listing) {
+        add_host_file(tree, source, &path)?;
     }
     Ok(())
+}
+
+/// Returns the path on the host and in the image of each library in a `listing` of ldd.
+///
+/// The image has no `ld.so.cache`, so its loader searches only the built-in directories. All
+/// libraries therefore go beside the C library. The loader keeps the path that the program names.
+fn place_libraries(listing: &str) -> Vec<(&str, String)> {
+    let libraries = listing.lines().filter_map(|line| {
+        let (library, _address) = line.trim().rsplit_once(" (")?;
+        Some(library.split_once(" => ").unwrap_or((library, library)))
+    });
+    let libraries: Vec<_> = libraries.filter(|(_, source)| source.starts_with('/')).collect();
+
+    let directory = libraries.iter().find_map(|(_, source)| source.strip_suffix("/libc.so.6"));
+    let directory = Path::new(directory.unwrap_or("/lib"));
+    let place = |(name, source)| (source, directory.join(name).display().to_string());
+    libraries.into_iter().map(place).collect()
 }
 
 fn add_busybox(tree: &mut Tree, file: &Path) -> Result<()> {
@@ -234,4 +251,27 @@ fn digest(bytes: &[u8]) -> String {
         "sha256:{}",
         Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn library_of_another_toolchain_goes_beside_the_c_library() {
+        let listing = "\tlinux-vdso.so.1 (0x00007fb73010e000)
+            libgcc_s.so.1 => /opt/my tools/libgcc_s.so.1 (0x00007fb7300cf000)
+            libc.so.6 => /lib64/libc.so.6 (0x00007fb72e21e000)
+            /lib/ld-linux-aarch64.so.1 (0x00007fb730110000)\n";
+
+        assert_eq!(
+            place_libraries(listing),
+            [
+                ("/opt/my tools/libgcc_s.so.1", "/lib64/libgcc_s.so.1".into()),
+                ("/lib64/libc.so.6", "/lib64/libc.so.6".into()),
+                ("/lib/ld-linux-aarch64.so.1", "/lib/ld-linux-aarch64.so.1".into()),
+            ]
+        );
+        assert_eq!(place_libraries("\tstatically linked\n"), []);
+    }
 }
