@@ -7,8 +7,8 @@
 //! ```
 //! Like etcd's image, they have the binaries in /usr/local/bin, no entrypoint, `CMD etcd`, ports
 //! 2379 and 2380, and no volume. The default image has a base layer with BusyBox and bash for shell
-//! commands, and the `-noshell` image does not. Any shared libraries that the binaries need are
-//! included.
+//! commands, and the `-noshell` image does not. The shared libraries that the binaries need come
+//! from the host, unless `--rootfs` provides them.
 
 use super::Release;
 use super::tree::{Tree, gzip};

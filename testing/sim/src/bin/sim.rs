@@ -198,7 +198,7 @@ type Simulation = (&'static str, &'static [&'static str], RunEpisodes);
 const SIMULATIONS: [Simulation; 10] = [
     ("--disasters", sim::disaster::MUTANTS, sim::disaster::run),
     ("--procedures", sim::disaster::PROCEDURE_MUTANTS, sim::disaster::run_procedure),
-    ("--rules", sim::rules::MUTANTS, sim::rules::run),
+    ("--rules", &[], sim::rules::run),
     ("--reads", sim::rules::reads::MUTANTS, sim::rules::reads::run),
     ("--backups", sim::backup::MUTANTS, sim::backup::run),
     ("--locks", sim::locks::MUTANTS, sim::locks::run),

@@ -253,7 +253,7 @@ impl World {
                     let synced = self.nodes[&id].shadow.synced();
                     if synced < added_index / 2 {
                         return Err(format!(
-                            "{id:x} was promoted with {synced} of {index} entries"
+                            "{id:x} was promoted with {synced} of {added_index} entries"
                         ));
                     }
                     self.report.promoted_automatically += 1;

@@ -12,16 +12,17 @@ mod elections;
 pub mod reads;
 
 use crate::disaster::Report;
-use crate::parallel::cpu_count;
 use api::{Identity, MemberId};
-use stateright::{Checker, Expectation, HasDiscoveries, Model, Property};
+use stateright::{Checker, Expectation, HasDiscoveries, Model};
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// The mutants that only these models detect. A simulation must detect the others too.
+/// The mutants that only these models detect.
 pub const MUTANTS: &[&str] = &["floorCleared", "emptyVoterAnswers", "disputeOutlivesData"];
+/// The mutants that model 0 must detect.
 pub const DISPUTE_MUTANTS: &[&str] =
     &["disputeOutlivesData", "copyCountsAsWitness", "anyMismatchStopsMember", "divergenceIgnored"];
+/// The mutants that model 1 must detect.
 pub const ELECTION_MUTANTS: &[&str] = &[
     "floorCleared",
     "emptyVoterAnswers",
@@ -30,6 +31,7 @@ pub const ELECTION_MUTANTS: &[&str] = &[
     "forkIgnored",
     "staleProvenanceTrusted",
 ];
+/// The mutants that model 2 must detect.
 pub const BACKUP_MUTANTS: &[&str] =
     &["backupLinkCoversLaterUploads", "backupIdleClusterSilent", "backupRetentionDeletesOtherTips"];
 
@@ -50,8 +52,8 @@ pub fn run(number: u64, _verbose: bool) -> Result<Report, String> {
         0 => check(disputes::Disputes { mutant }),
         1 => check(elections::Elections { mutant, elections: 2, writes: 1, faults: 2 }),
         2 => check(backups::Backups { mutant, events: 3 }),
-        3 => check(backups::Backups { mutant, events: 4 }),
-        4 => check(elections::Elections { mutant, elections: 3, writes: 1, faults: 2 }),
+        3 => check_large(backups::Backups { mutant, events: 4 }),
+        4 => check_large(elections::Elections { mutant, elections: 3, writes: 1, faults: 2 }),
         _ => Ok(Report::new()),
     }
 }
@@ -62,31 +64,34 @@ fn active_mutant() -> Option<&'static str> {
     names.find(|name| failpoint::mutant::is_on(name))
 }
 
+/// Searches breadth-first, which finds the shortest violation.
 fn check<M>(model: M) -> Result<Report, String>
 where
     M: Model + Send + Sync + 'static,
     M::State: Hash + Send + Sync + Clone + PartialEq + Debug,
     M::Action: Debug + Clone + PartialEq,
 {
-    let expects_violation = active_mutant().is_some();
-    let properties = model.properties();
-    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures);
-
-    // Breadth-first search finds the shortest violation, but keeps a whole level of states in
-    // memory. For the largest model, that is more than 20 GB.
-    if expects_violation {
-        report(&checker.spawn_bfs().join(), &properties)
-    } else {
-        report(&checker.threads(cpu_count()).spawn_dfs().join(), &properties)
-    }
+    report(&model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join())
 }
 
-fn report<M>(checker: &impl Checker<M>, properties: &[Property<M>]) -> Result<Report, String>
+/// Searches depth-first, because one level of a large model can need more than 20 GB.
+fn check_large<M>(model: M) -> Result<Report, String>
+where
+    M: Model + Send + Sync + 'static,
+    M::State: Hash + Send + Sync + Clone + PartialEq + Debug,
+    M::Action: Debug + Clone + PartialEq + Send + Sync,
+{
+    report(&model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join())
+}
+
+fn report<M>(checker: &impl Checker<M>) -> Result<Report, String>
 where
     M: Model,
     M::State: Hash + Clone + PartialEq,
     M::Action: Debug + Clone + PartialEq,
 {
+    let properties = checker.model().properties();
+
     // A violation ends the search early, so it takes precedence over a missing example.
     let (examples, rules): (Vec<_>, Vec<_>) =
         properties.iter().partition(|property| property.expectation == Expectation::Sometimes);
