@@ -99,10 +99,10 @@ pub enum Affiliation {
     #[default]
     Any,
     /// The cluster that `--initial-cluster` and its token describe, or one that was restored or
-    /// recovered from that, or one whose members have the same flags.
+    /// recovered from that, or one whose members have the same flags, or one that has all listed
+    /// members under their names and peer URLs.
     Configured(InitialCluster),
-    /// `--initial-cluster-state=existing`: the same, or as in Go etcd, a cluster that has the peer
-    /// URLs of all listed members, including this one.
+    /// `--initial-cluster-state=existing`: the same, but as in Go etcd, the names may differ.
     Existing(InitialCluster),
 }
 
@@ -385,9 +385,13 @@ impl Joiner {
             view.members.iter().find(|member| member.peer_ur_ls.iter().any(has_url))
         };
 
-        let has_all = flags.members.iter().all(|listed| at_url(listed).is_some());
-        let is_expected = has_all && self.find_in(view).is_some();
-        if is_expected && matches!(self.affiliation, Affiliation::Existing(_)) {
+        // A member that an operator has added has no name until it starts.
+        let ignores_names = matches!(self.affiliation, Affiliation::Existing(_));
+        let is_expected = |listed: &InitialMember| {
+            at_url(listed)
+                .is_some_and(|m| ignores_names || m.name.is_empty() || m.name == listed.name)
+        };
+        if flags.members.iter().all(is_expected) && self.find_in(view).is_some() {
             return true;
         }
 
@@ -988,6 +992,21 @@ mod tests {
         added.members[1].name = "other".into();
         let added = Joiner { affiliation: Existing(added), initial: None, ..listed };
         check(&added, [Empty, running(true, false), Empty], "Start 1");
+    }
+
+    #[test]
+    fn added_machine_joins_its_listed_peers_despite_another_token() {
+        let mut go = with_status(running(true, true), None);
+        if let PeerState::Running(view) = &mut go {
+            view.members[0] =
+                pb::Member { id: 5, peer_ur_ls: vec!["1".into()], ..Default::default() };
+        }
+        let with_flags = |flags| Joiner { affiliation: Configured(flags), ..joiner() };
+        check(&with_flags(flags(&[1, 2, 3])), [Empty, go.clone(), down()], "Start 5");
+
+        let mut mistaken = flags(&[1, 2]);
+        mistaken.members[1].name = "other".into();
+        check(&with_flags(mistaken), [Empty, go, down()], "ForeignCluster");
     }
 
     #[test]
