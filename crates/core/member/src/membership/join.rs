@@ -385,19 +385,20 @@ impl Joiner {
             view.members.iter().find(|member| member.peer_ur_ls.iter().any(has_url))
         };
 
-        // A member that an operator has added has no name until it starts.
-        let ignores_names = matches!(self.affiliation, Affiliation::Existing(_));
-        let is_expected = |listed: &InitialMember| {
-            at_url(listed)
-                .is_some_and(|m| ignores_names || m.name.is_empty() || m.name == listed.name)
-        };
-        if flags.members.iter().all(is_expected) && self.find_in(view).is_some() {
+        let is_present =
+            |listed: &&InitialMember| at_url(listed).is_some_and(|m| m.name == listed.name);
+        let is_added = |listed: &InitialMember| at_url(listed).is_some_and(|m| m.name.is_empty());
+
+        // An added member has no name until it starts, and its URL alone may be a mistake.
+        let has_names = flags.members.iter().all(|listed| is_present(&listed) || is_added(listed))
+            && flags.members.iter().any(|listed| is_present(&listed));
+        let has_all = flags.members.iter().all(|listed| at_url(listed).is_some());
+        let is_expected = has_all && self.find_in(view).is_some();
+        if is_expected && (has_names || matches!(self.affiliation, Affiliation::Existing(_))) {
             return true;
         }
 
         // A list may have been extended to grow a cluster that runs with autopilot.
-        let is_present =
-            |listed: &&InitialMember| at_url(listed).is_some_and(|m| m.name == listed.name);
         let mut own_ids = vec![flags.cluster_id];
         if view.has_autopilot() {
             let present = Vec::from_iter(flags.members.iter().filter(is_present).map(|m| m.id));
@@ -1003,6 +1004,8 @@ mod tests {
         }
         let with_flags = |flags| Joiner { affiliation: Configured(flags), ..joiner() };
         check(&with_flags(flags(&[1, 2, 3])), [Empty, go.clone(), down()], "Start 5");
+
+        check(&with_flags(flags(&[1])), [Empty, go.clone(), down()], "ForeignCluster");
 
         let mut mistaken = flags(&[1, 2]);
         mistaken.members[1].name = "other".into();
