@@ -45,8 +45,13 @@ func (s *scenario) duringRollout(title string, fault func()) {
 
 	// Unlike a kubelet, kwok does not retry a request that failed during the fault. A restart makes it list its pods.
 	s.kubernetes.kwok.restart()
-	s.workload.awaitConvergence()
+	stalled := retry(func(context.Context) error { return s.workload.convergence() })
+
+	// Compare the views first, because a lost watch event would also stall the rollout.
 	verifyViews(s.etcd, s.kubernetes, s.workload)
+	if stalled != nil {
+		log.Fatalf("the rollout has stalled, although the informers have every change: %v", stalled)
+	}
 	s.etcd.verifyHashes()
 }
 

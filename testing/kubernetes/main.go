@@ -55,17 +55,21 @@ func must[T any](value T, err error) T {
 
 // waitUntil calls attempt until it succeeds. If it never does, its last error is fatal.
 func waitUntil(what string, attempt func(ctx context.Context) error) {
+	if err := retry(attempt); err != nil {
+		log.Fatalf("timed out waiting until %s: %v", what, err)
+	}
+}
+
+// retry repeats the attempt until it succeeds, and returns its last error after waitTimeout.
+func retry(attempt func(ctx context.Context) error) error {
 	deadline := time.Now().Add(waitTimeout)
 	for {
 		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 		err := attempt(ctx)
 		cancel()
 
-		if err == nil {
-			return
-		}
-		if time.Now().After(deadline) {
-			log.Fatalf("timed out waiting until %s: %v", what, err)
+		if err == nil || time.Now().After(deadline) {
+			return err
 		}
 		time.Sleep(250 * time.Millisecond)
 	}
