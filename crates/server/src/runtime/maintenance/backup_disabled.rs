@@ -27,11 +27,11 @@ pub fn start(
     _identity: Identity,
     _handles: &Arc<Handles>,
     _inbox: &Inbox,
-) -> Result<Option<Service>, !> {
+) -> std::io::Result<Option<Service>> {
     Ok(None)
 }
 
-pub fn check(_config: &Config) -> Result<(), !> {
+pub fn check(_config: &Config) -> std::io::Result<()> {
     Ok(())
 }
 
