@@ -1,6 +1,6 @@
 //! Tells a leader's own uploads from those of a clone of its machine, which leads the same term.
 
-use crate::{Inventory, Object, Timeline};
+use crate::{Inventory, Kind, Object, State, Timeline};
 use api::Term;
 use std::collections::BTreeSet;
 
@@ -12,8 +12,9 @@ const REMEMBERED_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     pub term: Term,
-    /// The [`Object::uptime_ms`] of each upload after `forgotten_ms`.
-    uptimes: BTreeSet<u64>,
+    /// The [`Object::uptime_ms`] of each upload after `forgotten_ms`, and the end of a change file.
+    /// A clone has the same clock, so it may upload its own changes in the same millisecond.
+    uploads: BTreeSet<(u64, Option<State>)>,
     forgotten_ms: u64,
     /// The first listed object that a clone has uploaded.
     by_clone: Option<Object>,
@@ -24,10 +25,11 @@ impl Attempts {
         Attempts { term, forgotten_ms: uptime_ms, ..Attempts::default() }
     }
 
-    pub fn add(&mut self, uptime_ms: u64) {
-        self.uptimes.insert(uptime_ms);
-        if self.uptimes.len() > REMEMBERED_MAX {
-            self.forgotten_ms = self.uptimes.pop_first().expect("the set is not empty");
+    /// Records an upload. A snapshot has no `end`, because that is not known when it begins.
+    pub fn add(&mut self, uptime_ms: u64, end: Option<State>) {
+        self.uploads.insert((uptime_ms, end));
+        if self.uploads.len() > REMEMBERED_MAX {
+            (self.forgotten_ms, _) = self.uploads.pop_first().expect("the set is not empty");
         }
     }
 
@@ -49,9 +51,49 @@ impl Attempts {
             return false;
         }
 
+        let end = (object.kind != Kind::Snapshot).then_some(object.end);
         object.is_by_leader
             && object.timeline.number == self.term.0
             && object.uptime_ms > self.forgotten_ms
-            && !self.uptimes.contains(&object.uptime_ms)
+            && !self.uploads.contains(&(object.uptime_ms, end))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Parent, Secret, TimeRange};
+    use store::capture::Point;
+
+    #[test]
+    fn changes_of_a_clone_are_recognized_in_the_same_millisecond() {
+        let state = |digest| Secret::PUBLIC.name(Point { position: 5, digest, ..Point::default() });
+        let timeline = Timeline {
+            is_legacy: false,
+            number: 3,
+            cluster_id: api::ClusterId(1),
+            hash: 1,
+            fork: 0,
+        };
+        let own = Object {
+            end: state(1),
+            timeline,
+            time: TimeRange::default(),
+            kind: Kind::Changes(Parent::of(state(0))),
+            uptime_ms: 100,
+            key_id: 0,
+            is_encrypted: false,
+            is_signed: false,
+            is_by_leader: true,
+            requires_login: false,
+            size: 0,
+        };
+
+        let mut attempts = Attempts::new(Term(3), 0);
+        attempts.add(100, Some(own.end));
+
+        assert!(!attempts.is_by_clone(&own));
+        assert!(attempts.is_by_clone(&Object { end: state(2), ..own }));
+        assert!(attempts.is_by_clone(&Object { kind: Kind::Snapshot, ..own }));
     }
 }

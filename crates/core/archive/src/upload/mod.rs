@@ -392,8 +392,13 @@ impl Uploader {
             "one task of each kind runs at a time"
         );
 
-        if let Task::Changes { to, .. } | Task::Snapshot { to, .. } = &task {
-            self.attempts.add(to.uptime_ms);
+        match &task {
+            Task::Changes { to, deltas, .. } => {
+                let end = deltas.last().map(|last| to.secret.name(last.delta.point));
+                self.attempts.add(to.uptime_ms, end);
+            }
+            Task::Snapshot { to, .. } => self.attempts.add(to.uptime_ms, None),
+            _ => {}
         }
         self.schedule.running.insert(task.kind());
         Some(task)
