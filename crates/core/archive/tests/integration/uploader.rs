@@ -387,8 +387,8 @@ fn late_file_causes_a_fork_only_if_a_clone_of_the_leader_has_uploaded_it() {
         let late = Object { end, is_by_leader, uptime_ms: own.uptime_ms + 1, ..own };
         cluster.store.write(&names::object(&late), Some(vec![0]));
 
-        // A snapshot before the next listing must not hide the file.
-        let snapshot = Object { kind: Kind::Snapshot, ..own };
+        // A follower's snapshot before the next listing must not hide the file.
+        let snapshot = Object { kind: Kind::Snapshot, is_by_leader: false, ..own };
         cluster.store.write(&names::object(&snapshot), Some(vec![0]));
 
         cluster.may_fork = true;
