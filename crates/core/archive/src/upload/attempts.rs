@@ -1,6 +1,6 @@
 //! Tells a leader's own uploads from those of a clone of its machine, which leads the same term.
 
-use crate::{Inventory, Kind, Object, State, Timeline};
+use crate::{Inventory, Object, State, Timeline};
 use api::Term;
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ const REMEMBERED_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     pub term: Term,
-    /// The [`Object::uptime_ms`] of each upload after `forgotten_ms`, and the end of a change file.
-    /// A clone has the same clock, so it may upload its own changes in the same millisecond.
+    /// The [`Object::uptime_ms`] of each upload after `forgotten_ms`, and its end if that is known.
+    /// A clone has the same clock, so it may upload its own data in the same millisecond.
     uploads: BTreeSet<(u64, Option<State>)>,
     forgotten_ms: u64,
     /// The first listed object that a clone has uploaded.
@@ -30,6 +30,13 @@ impl Attempts {
         self.uploads.insert((uptime_ms, end));
         if self.uploads.len() > REMEMBERED_MAX {
             (self.forgotten_ms, _) = self.uploads.pop_first().expect("the set is not empty");
+        }
+    }
+
+    /// Records the end of a `snapshot` that has been uploaded.
+    pub fn finish_snapshot(&mut self, snapshot: &Object) {
+        if self.uploads.remove(&(snapshot.uptime_ms, None)) {
+            self.uploads.insert((snapshot.uptime_ms, Some(snapshot.end)));
         }
     }
 
@@ -51,22 +58,23 @@ impl Attempts {
             return false;
         }
 
-        let end = (object.kind != Kind::Snapshot).then_some(object.end);
+        let has_begun = |end| self.uploads.contains(&(object.uptime_ms, end));
+        let is_own = has_begun(Some(object.end)) || object.is_snapshot() && has_begun(None);
         object.is_by_leader
             && object.timeline.number == self.term.0
             && object.uptime_ms > self.forgotten_ms
-            && !self.uploads.contains(&(object.uptime_ms, end))
+            && !is_own
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Parent, Secret, TimeRange};
+    use crate::{Kind, Parent, Secret, TimeRange};
     use store::capture::Point;
 
     #[test]
-    fn changes_of_a_clone_are_recognized_in_the_same_millisecond() {
+    fn uploads_of_a_clone_are_recognized_in_the_same_millisecond() {
         let state = |digest| Secret::PUBLIC.name(Point { position: 5, digest, ..Point::default() });
         let timeline = Timeline {
             is_legacy: false,
@@ -94,6 +102,15 @@ mod tests {
 
         assert!(!attempts.is_by_clone(&own));
         assert!(attempts.is_by_clone(&Object { end: state(2), ..own }));
-        assert!(attempts.is_by_clone(&Object { kind: Kind::Snapshot, ..own }));
+
+        let snapshot = Object { kind: Kind::Snapshot, end: state(3), ..own };
+        assert!(attempts.is_by_clone(&snapshot));
+        attempts.add(100, None);
+        assert!(!attempts.is_by_clone(&snapshot));
+        assert!(attempts.is_by_clone(&Object { end: state(2), ..own }));
+
+        attempts.finish_snapshot(&snapshot);
+        assert!(!attempts.is_by_clone(&snapshot));
+        assert!(attempts.is_by_clone(&Object { end: state(2), ..snapshot }));
     }
 }

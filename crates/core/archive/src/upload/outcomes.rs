@@ -126,6 +126,7 @@ impl Uploader {
     fn on_uploaded(&mut self, object: Object) {
         self.status.uploaded_bytes += object.size;
         if object.kind == Kind::Snapshot {
+            self.attempts.finish_snapshot(&object);
             self.snapshot_backoff = 1;
             self.schedule.hurry(TaskKind::Changes);
             self.schedule.hurry(TaskKind::Prune);

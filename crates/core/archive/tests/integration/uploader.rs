@@ -399,6 +399,24 @@ fn late_file_causes_a_fork_only_if_a_clone_of_the_leader_has_uploaded_it() {
     }
 }
 
+/// Both machines have the same clock and the same schedule.
+#[test]
+fn snapshot_that_a_clone_began_in_the_same_millisecond_causes_a_fork() {
+    let mut cluster = Cluster::new();
+    Record::SnapshotRequest(1).put(&cluster.store).unwrap();
+    cluster.run(40);
+
+    let own = cluster.catalog().newest_plan().unwrap().snapshot;
+    let end = Secret::PUBLIC.name(Point { fingerprint: 1, ..super::point(own.end.position + 1) });
+    cluster.store.write(&names::object(&Object { end, ..own }), Some(vec![0]));
+
+    cluster.may_fork = true;
+    cluster.run(60);
+
+    let inventory = Inventory::load(&cluster.store).unwrap();
+    assert_eq!(Graph::new(&inventory).tips().len(), 2);
+}
+
 #[test]
 fn rival_with_keys_does_not_stop_a_backup_without_them() {
     let mut cluster = Cluster::new();
