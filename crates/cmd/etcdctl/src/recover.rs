@@ -27,7 +27,7 @@ pub static FLAGS: &[Flag] = &[
 
 /// Pause between two checks of a member that is restarting.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the order for a new cluster is sent if its connection breaks.
+/// How often an order is sent if its connection breaks.
 const ORDER_ATTEMPTS: u32 = 3;
 /// How long an order whose connection broke may still be on its way, or be checked by the member.
 const ORDER_TRANSIT: Duration = Duration::from_secs(2);
@@ -499,24 +499,11 @@ impl Recovery<'_> {
         let name = name(&chosen.assessment, chosen.member_id());
         let is_old_cluster = |current: &Assessment| cluster_id(current) == chosen.cluster_id();
 
-        // An order without a response may not have arrived. Sending it again is harmless.
-        let mut attempts = 0;
-        let outcome = loop {
-            attempts += 1;
-            let has_response =
-                self.send_recover_request(chosen, false, attempts < ORDER_ATTEMPTS)?;
-            eprint_line(format!("Waiting for {name} to copy its database and restart"));
-
-            let sent = Instant::now();
-            let outcome = self.wait_for(chosen, |current| {
-                let is_in_transit = !has_response && sent.elapsed() < ORDER_TRANSIT;
-                let is_settled = !current.is_pending && !is_in_transit;
-                if is_old_cluster(current) { is_settled } else { current.leader != 0 }
-            })?;
-            if has_response || !is_old_cluster(&outcome) {
-                break outcome;
-            }
-        };
+        self.deliver_order(chosen, false)?;
+        eprint_line(format!("Waiting for {name} to copy its database and restart"));
+        let outcome = self.wait_for(chosen, |current| {
+            if is_old_cluster(current) { !current.is_pending } else { current.leader != 0 }
+        })?;
 
         if is_old_cluster(&outcome) {
             return Err(Exit::error(format!(
@@ -542,8 +529,30 @@ impl Recovery<'_> {
         }
 
         self.wait_for(survivor, |current| current.successor != 0)?;
-        self.send_recover_request(survivor, true, false)?;
+        self.deliver_order(survivor, true)?;
         self.say(format!("{name} sets its files aside and rejoins."))
+    }
+
+    /// Sends an order until the member has responded, or has appeared in the new cluster.
+    fn deliver_order(&self, to: &Respondent, rejoin: bool) -> Result<(), Exit> {
+        let has_moved = |current: &Assessment| cluster_id(current) != to.cluster_id();
+
+        // An order without a response may not have arrived. Sending it again is harmless.
+        let mut attempts = 1;
+        while !self.send_recover_request(to, rejoin, attempts < ORDER_ATTEMPTS)? {
+            let name = name(&to.assessment, to.member_id());
+            eprint_line(format!("Checking whether {name} has accepted the order"));
+
+            let sent = Instant::now();
+            let outcome = self.wait_for(to, |current| {
+                has_moved(current) || !current.is_pending && sent.elapsed() >= ORDER_TRANSIT
+            })?;
+            if has_moved(&outcome) {
+                break;
+            }
+            attempts += 1;
+        }
+        Ok(())
     }
 
     /// Sends an order, and returns whether it got a response. A lost connection is an error unless

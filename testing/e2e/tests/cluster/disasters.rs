@@ -668,23 +668,34 @@ async fn second_recovery_after_an_undo_reuses_no_revision() {
 }
 
 #[tokio::test]
-async fn recovery_succeeds_although_the_response_to_its_order_is_lost() {
+async fn recovery_succeeds_although_the_responses_to_its_orders_are_lost() {
     let dir = TempDir::for_cluster("recover-lost-response");
-    let mut cluster = start(&dir, AUTOPILOT).await;
-    let member_id = cluster.id(0).await;
-    (1..3).for_each(|n| wipe(&mut cluster, n));
-    wait_for_lost_quorum(&cluster, 0, &[]).await;
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 4], dir.path(), AUTOPILOT);
+    cluster.put_with_retry(0, "before").await;
 
-    // Only the order names the member.
-    let forwarder = Forwarder::start(&cluster.server(0).client_address());
-    let order = RecoverRequest { member_id, ..RecoverRequest::default() };
-    forwarder.drop_response_to(order.encode_to_vec());
+    let mut forwarders = Vec::new();
+    for n in 0..2 {
+        // Only an order names the member.
+        let order = RecoverRequest { member_id: cluster.id(n).await, ..RecoverRequest::default() };
+        let forwarder = Forwarder::start(&cluster.server(n).client_address());
+        forwarder.drop_response_to(order.encode_to_vec());
+        forwarders.push(forwarder);
+    }
+    (2..4).for_each(|n| wipe(&mut cluster, n));
+    for n in 0..2 {
+        wait_for_lost_quorum(&cluster, n, &[]).await;
+    }
 
-    let output =
-        run(tool("etcdctl").args(["--endpoints", &forwarder.url(), "cluster", "recover", "--yes"]));
+    let endpoints = format!("--endpoints={},{}", forwarders[0].url(), forwarders[1].url());
+    let args = [&endpoints, "cluster", "recover", "--yes", "--command-timeout=2m"];
+    let output = run(tool("etcdctl").args(args));
 
     assert!(output.status.success(), "{}", text(&output.stderr));
-    assert!(text(&output.stdout).contains("now serves cluster"));
+    let report = text(&output.stdout);
+    assert!(report.contains("now serves cluster") && report.contains("rejoins"), "{report}");
+    for n in 0..2 {
+        assert!(cluster.member_file(n, "damaged/1/member/snap/db").exists());
+    }
 }
 
 #[tokio::test]
