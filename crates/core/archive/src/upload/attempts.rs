@@ -2,7 +2,7 @@
 
 use crate::{Inventory, Object, State, Timeline};
 use api::Term;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of uploads that are remembered. A listing sees each long before it is forgotten.
 const REMEMBERED_MAX: usize = 4096;
@@ -16,8 +16,8 @@ pub(super) struct Attempts {
     /// A clone has the same clock, so it may upload its own data in the same millisecond.
     uploads: BTreeSet<(u64, Option<State>)>,
     forgotten_ms: u64,
-    /// The first listed object that a clone has uploaded.
-    by_clone: Option<Object>,
+    /// The first listed object that a clone has uploaded to each of the leader's timelines.
+    by_clone: BTreeMap<Timeline, Object>,
 }
 
 impl Attempts {
@@ -43,13 +43,14 @@ impl Attempts {
     /// Keeps a clone's object from the leader's `own` timeline in every later `inventory`. Later
     /// listings skip it, and the rest of the timeline could then pass as proof for a link.
     pub fn keep_evidence(&mut self, own: Option<Timeline>, inventory: &mut Inventory) {
-        self.by_clone.take_if(|object| !inventory.catalogs.contains_key(&object.timeline));
+        self.by_clone.retain(|timeline, _| inventory.catalogs.contains_key(timeline));
+        self.by_clone.values().for_each(|object| inventory.insert(*object));
 
-        if let Some(object) = self.by_clone {
-            return inventory.insert(object);
+        let is_evidence =
+            |object: &Object| Some(object.timeline) == own && self.is_by_clone(object);
+        if let Some(object) = inventory.objects().find(is_evidence) {
+            self.by_clone.entry(object.timeline).or_insert(object);
         }
-        let mut objects = inventory.objects().filter(|object| Some(object.timeline) == own);
-        self.by_clone = objects.find(|object| self.is_by_clone(object));
     }
 
     /// Returns whether another process has uploaded `object` as the leader of this term.
@@ -73,19 +74,16 @@ mod tests {
     use crate::{Kind, Parent, Secret, TimeRange};
     use store::capture::Point;
 
-    #[test]
-    fn uploads_of_a_clone_are_recognized_in_the_same_millisecond() {
-        let state = |digest| Secret::PUBLIC.name(Point { position: 5, digest, ..Point::default() });
-        let timeline = Timeline {
-            is_legacy: false,
-            number: 3,
-            cluster_id: api::ClusterId(1),
-            hash: 1,
-            fork: 0,
-        };
-        let own = Object {
-            end: state(1),
-            timeline,
+    fn state(digest: u64) -> State {
+        Secret::PUBLIC.name(Point { position: 5, digest, ..Point::default() })
+    }
+
+    /// Returns a change file that the leader of term 3 has begun at 100 ms.
+    fn changes(fork: u32, end: State) -> Object {
+        let cluster_id = api::ClusterId(1);
+        Object {
+            end,
+            timeline: Timeline { is_legacy: false, number: 3, cluster_id, hash: 1, fork },
             time: TimeRange::default(),
             kind: Kind::Changes(Parent::of(state(0))),
             uptime_ms: 100,
@@ -95,8 +93,31 @@ mod tests {
             is_by_leader: true,
             requires_login: false,
             size: 0,
-        };
+        }
+    }
 
+    #[test]
+    fn evidence_of_each_clone_is_kept() {
+        let mut attempts = Attempts::new(Term(3), 0);
+        attempts.add(100, Some(state(1)));
+        let mut own_files = Inventory::default();
+
+        for fork in 0..2 {
+            own_files.insert(changes(fork, state(1)));
+            let by_clone = changes(fork, state(2));
+
+            let mut listing = own_files.clone();
+            listing.insert(by_clone);
+            attempts.keep_evidence(Some(by_clone.timeline), &mut listing);
+        }
+        attempts.keep_evidence(None, &mut own_files);
+
+        assert_eq!(own_files.objects().filter(|object| object.end == state(2)).count(), 2);
+    }
+
+    #[test]
+    fn uploads_of_a_clone_are_recognized_in_the_same_millisecond() {
+        let own = changes(0, state(1));
         let mut attempts = Attempts::new(Term(3), 0);
         attempts.add(100, Some(own.end));
 

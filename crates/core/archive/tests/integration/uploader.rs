@@ -418,6 +418,21 @@ fn snapshot_that_a_clone_began_in_the_same_millisecond_causes_a_fork() {
 }
 
 #[test]
+fn uploads_whose_responses_are_lost_cause_no_fork() {
+    let mut cluster = Cluster::new();
+    Record::SnapshotRequest(1).put(&cluster.store).unwrap();
+
+    cluster.store.set_loses_responses(true);
+    cluster.run(50);
+    cluster.store.set_loses_responses(false);
+    cluster.run(100);
+
+    assert!(cluster.catalog().snapshots().count() > 2);
+    assert!(cluster.run(10) < 2000);
+    assert_eq!(cluster.gaps(), 0);
+}
+
+#[test]
 fn rival_with_keys_does_not_stop_a_backup_without_them() {
     let mut cluster = Cluster::new();
     let rival = super::snapshot(super::timeline(99), 5);
