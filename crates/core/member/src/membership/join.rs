@@ -219,7 +219,8 @@ impl std::fmt::Display for Obstacle {
                 f,
                 "{url} belongs to cluster {id:x}, which is not the one that --initial-cluster and \
                  --initial-cluster-token describe; correct the flags, or that cluster's member list \
-                 if it has this machine by mistake. To join it, replace the flags with --join={url}"
+                 if it has this machine by mistake, and restart this member. To join that cluster, \
+                 replace the flags with --join={url}"
             ),
             Obstacle::TooManyLearners => f.write_str(
                 "the cluster already has --max-learners learners, including replicas; wait for a \
