@@ -13,6 +13,7 @@ pub mod reads;
 
 use crate::disaster::Report;
 use api::{Identity, MemberId};
+use stateright::report::WriteReporter;
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -45,15 +46,18 @@ fn identity(member: usize) -> Identity {
 ///
 /// # Errors
 /// Returns the violated property, and a series of actions that violates it.
-pub fn run(number: u64, _verbose: bool) -> Result<Report, String> {
+pub fn run(number: u64, verbose: bool) -> Result<Report, String> {
     let mutant = active_mutant();
 
     match number {
         0 => check(disputes::Disputes { mutant }),
         1 => check(elections::Elections { mutant, elections: 2, writes: 1, faults: 2 }),
         2 => check(backups::Backups { mutant, events: 3 }),
-        3 => check_large(backups::Backups { mutant, events: 4 }),
-        4 => check_large(elections::Elections { mutant, elections: 3, writes: 1, faults: 2 }),
+        3 => check_large(backups::Backups { mutant, events: 4 }, verbose),
+        4 => check_large(
+            elections::Elections { mutant, elections: 3, writes: 1, faults: 2 },
+            verbose,
+        ),
         _ => Ok(Report::new()),
     }
 }
@@ -74,14 +78,23 @@ where
     report(&model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join())
 }
 
-/// Searches depth-first, because one level of a large model can need more than 20 GB.
-fn check_large<M>(model: M) -> Result<Report, String>
+/// Searches depth-first, because one level of a large model can need more than 20 GB. It uses all
+/// CPUs, and prints its progress if `verbose`.
+fn check_large<M>(model: M, verbose: bool) -> Result<Report, String>
 where
     M: Model + Send + Sync + 'static,
     M::State: Hash + Send + Sync + Clone + PartialEq + Debug,
     M::Action: Debug + Clone + PartialEq + Send + Sync,
 {
-    report(&model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join())
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let checker = model.checker().threads(threads).finish_when(HasDiscoveries::AnyFailures);
+    let checker = checker.spawn_dfs();
+
+    if verbose {
+        report(&checker.join_and_report(&mut WriteReporter::new(&mut std::io::stdout())))
+    } else {
+        report(&checker.join())
+    }
 }
 
 fn report<M>(checker: &impl Checker<M>) -> Result<Report, String>
