@@ -3,7 +3,7 @@
 use crate::WalError;
 use crate::error::io_at;
 use api::pb::walpb;
-use api::raft::{Entry, EntryKind};
+use api::raft::{Entry, EntryKind, HardState};
 use bytes::Bytes;
 use disk::File;
 use prost::Message as _;
@@ -22,6 +22,8 @@ pub(crate) const READ_CHUNK: usize = 256 << 10;
 const SYNC_TAG_KEY: u8 = 15 << 3 | 5;
 /// Size of a sync marker's frame, in bytes.
 pub(crate) const SYNC_MARKER_BYTES: usize = 24;
+/// Maximum size of an encoded hard state, in bytes: three varints with their keys.
+const HARD_STATE_BYTES_MAX: usize = 33;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -157,7 +159,8 @@ fn encode_entry_head(entry: &Entry, out: &mut Vec<u8>) {
     out.push(INDEX_KEY);
     encode_varint(entry.index.0, out);
 
-    if !entry.data.is_empty() {
+    // With a type but without data, the entry would look like a hard state.
+    if !entry.data.is_empty() || entry.kind != EntryKind::Normal {
         out.push(DATA_KEY);
         encode_varint(entry.data.len() as u64, out);
     }
@@ -283,6 +286,9 @@ impl<'a> Reader<'a> {
         let payload_offset = frame_offset + FRAME_HEADER_BYTES;
         let payload = self.bytes(payload_offset, (size + padding) as usize)?;
         match parse(&payload[..size as usize], crc) {
+            Ok((kind, data)) if !is_plausible(kind, frame_offset, &data) => {
+                Err(self.corrupt(format!("the record cannot be of type {}", kind as u8)))
+            }
             Ok((kind, data)) => {
                 self.offset = payload_offset + size + padding;
                 Ok(Step::Record(kind, data))
@@ -394,6 +400,28 @@ fn parse(bytes: &[u8], crc: &mut u32) -> Result<(Kind, Bytes), String> {
 
     *crc = computed;
     Ok((kind, data))
+}
+
+/// Returns whether the record at `offset` of its segment can be of this `kind`, which its checksum
+/// does not cover.
+fn is_plausible(kind: Kind, offset: u64, data: &Bytes) -> bool {
+    // The metadata follows the CRC record that starts a segment.
+    let is_second = (1..=SYNC_MARKER_BYTES as u64).contains(&offset);
+
+    // All etcd versions write the three fields of a hard state. An entry without data has the same
+    // ones: its type, which is then 0, reads as the term, and its term as the vote.
+    let as_hard_state = || {
+        let state = (data.len() <= HARD_STATE_BYTES_MAX).then(|| HardState::decode(data.clone()));
+        state?.ok().filter(|state| state.encode() == *data)
+    };
+
+    match kind {
+        Kind::Metadata => is_second,
+        _ if is_second => false,
+        Kind::Entry => as_hard_state().is_none_or(|state| state.term.0 == 0),
+        Kind::State => as_hard_state().is_some_and(|state| state.term.0 != 0 || state.vote.0 == 0),
+        Kind::Crc | Kind::Snapshot => true,
+    }
 }
 
 /// Returns whether the payload, which starts at file offset `at`, is all zeros within any disk

@@ -298,14 +298,8 @@ impl<'a> Collector<'a> {
     }
 }
 
-/// Decodes a `HardState` and requires that it re-encodes to the same bytes, since all etcd versions
-/// write all three fields. This detects a corrupted record type, which the checksum does not cover.
 pub(crate) fn decode_state(location: &Location<'_>, data: Bytes) -> Result<HardState, WalError> {
-    let state = HardState::decode(data.clone()).map_err(|e| location.corrupt(&e))?;
-    if state.encode() != data {
-        return Err(WalError::corrupt(location.path, location.offset, "invalid HardState record"));
-    }
-
+    let state = HardState::decode(data).map_err(|e| location.corrupt(&e))?;
     location.check_counter("term", state.term.0)?;
     Ok(state)
 }

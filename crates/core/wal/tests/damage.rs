@@ -267,3 +267,48 @@ fn scrubbed_damage_is_retired_once_a_snapshot_covers_it() {
     assert_eq!(wal::valid_snapshots(&log.disk.shared(), Path::new(DIR)).unwrap(), [snapshot]);
     assert!(log.disk.list().iter().any(|path| path.to_string_lossy().ends_with(".wal.broken")));
 }
+
+/// The checksum does not cover a record's type.
+#[test]
+fn flipped_record_type_is_damage_or_harmless() {
+    let mut log = Fixture::new(0);
+    let conf_state = Some(ConfState { voters: vec![MemberId(7)], ..ConfState::default() });
+    for term in 1..=3 {
+        let first = Entry { data: Bytes::new(), ..entry(term, 2 * term - 1) };
+        let commit = LogIndex(2 * term);
+        let state = HardState { term: Term(term), vote: MemberId(7), commit };
+        log.wal().append(&state, &[first, entry(term, commit.0)]).unwrap();
+
+        let conf_state = conf_state.clone();
+        log.wal()
+            .save_snapshot(&WalSnapshot { index: commit, term: Term(term), conf_state })
+            .unwrap();
+        log.wal().sync().unwrap();
+    }
+    log.wal = None;
+
+    let replay = || {
+        let opened = Recovery::open(log.disk.shared(), Path::new(DIR), &WalSnapshot::default());
+        opened.map(|(_, replay)| replay)
+    };
+    let intact = replay().unwrap();
+    let path = &log.segments()[0];
+    let bytes = log.disk.read_whole(path).unwrap();
+
+    let (mut offset, mut damaged) = (0, 0);
+    while let len @ 1.. = usize::from(u16::from_le_bytes([bytes[offset], bytes[offset + 1]])) {
+        // The type follows the length field and its protobuf key.
+        let at = offset as u64 + 9;
+        for bit in [1, 2, 4] {
+            log.disk.corrupt(path, at, bit);
+            match replay() {
+                Err(wal::WalError::Corrupt { .. }) => damaged += 1,
+                other => assert_eq!(other.unwrap(), intact, "bit {bit} at {at}"),
+            }
+            assert!(wal::salvage(&log.disk.shared(), Path::new(DIR), position(0, 0)).is_ok());
+            log.disk.corrupt(path, at, bit);
+        }
+        offset += 8 + len.next_multiple_of(8);
+    }
+    assert!(damaged >= 45, "{damaged}");
+}
