@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 const AUTOPILOT: &[&str] = &["--autopilot"];
+const FIRST_SEGMENT: &str = "wal/0000000000000000-0000000000000000.wal";
 const FOREIGN: &str = "ignoring a peer that has a different history";
 
 fn tool(name: &str) -> Command {
@@ -55,7 +56,7 @@ fn restore_only_first(cluster: &mut TestCluster, dir: &TempDir) {
 
 /// Returns the first WAL segment of member `n`, and the offset of `marker` in it.
 fn find_in_wal(cluster: &TestCluster, n: usize, marker: &str) -> (PathBuf, u64) {
-    let path = cluster.member_file(n, "wal/0000000000000000-0000000000000000.wal");
+    let path = cluster.member_file(n, FIRST_SEGMENT);
     let mut bytes = vec![0; 1 << 20];
     std::fs::File::open(&path).unwrap().read_exact_at(&mut bytes, 0).unwrap();
 
@@ -289,6 +290,41 @@ async fn empty_voter_does_not_get_around_a_vote_floor_until_one_command() {
     cluster.wait_until("the command succeeds", has_resumed).await;
     assert!((44..60).contains(&count_keys(&cluster, 1, "acknowledged-").await));
     assert!(cluster.actions(1, "accept_loss") > 0.0);
+}
+
+/// That peer's database has never been flushed, so it has forgotten that it is a voter.
+#[tokio::test]
+async fn empty_voter_honors_the_floor_of_a_peer_that_has_lost_its_whole_wal() {
+    let dir = TempDir::for_cluster("empty-voter-no-wal");
+    let mut cluster = lose_entries_and_volume(&dir).await;
+    std::fs::write(cluster.member_file(1, FIRST_SEGMENT), [0xff; 1 << 16]).unwrap();
+
+    let _damaged = cluster.launch(1).clone().with_flags(AUTOPILOT).spawn();
+
+    expect_log(cluster.server(0), "votes only for members that have them");
+}
+
+/// That peer cannot tell where its log ended, so it reports no floor.
+#[tokio::test]
+async fn empty_voter_waits_for_a_peer_that_cannot_start_until_one_command() {
+    let dir = TempDir::for_cluster("empty-voter-repair");
+    let mut cluster = lose_entries_and_volume(&dir).await;
+    for file in [FIRST_SEGMENT, "snap/db"] {
+        std::fs::write(cluster.member_file(1, file), [0xff; 1 << 16]).unwrap();
+    }
+
+    let damaged = cluster.launch(1).clone().with_flags(AUTOPILOT).spawn();
+    expect_log(cluster.server(0), "votes only for members that have them");
+    damaged.kill();
+    cluster.spawn(2);
+    expect_log(cluster.server(0), "rejected MsgPreVote");
+    assert!(!cluster.server(2).log().contains("became leader"));
+
+    let resume = ["--endpoints", &cluster.url(0), "cluster", "resume", "--yes"];
+    let has_resumed = async || run(tool("etcdctl").args(resume)).status.success();
+    cluster.wait_until("the command succeeds", has_resumed).await;
+    assert!((44..60).contains(&count_keys(&cluster, 2, "acknowledged-").await));
+    assert!(cluster.actions(0, "accept_loss") > 0.0);
 }
 
 #[tokio::test]

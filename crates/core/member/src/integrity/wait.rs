@@ -15,7 +15,7 @@ use crate::status::{MemberStatus, PeerStatus};
 use crate::{Action, Fence, LogEnd, Member, Provenance};
 use api::raft::{Message, MessageType};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of election timeouts for which a vote request shows where its sender's log ends. A voter
 /// without a leader sends one at least every second timeout.
@@ -23,8 +23,8 @@ const VOTE_REQUEST_ELECTIONS: u64 = 3;
 /// Number of election timeouts for which a fenced member listens for the other leader after a
 /// start. It allows for one election in that leader's cluster.
 const LISTEN_ELECTIONS: u64 = 3;
-/// The vote floor of a fenced member, which no log reaches.
-const FENCED_FLOOR: LogPosition = LogPosition { term: Term(u64::MAX), index: LogIndex::MAX };
+/// A vote floor that no log reaches.
+const UNREACHABLE_FLOOR: LogPosition = LogPosition { term: Term(u64::MAX), index: LogIndex::MAX };
 
 /// The reason why a member does not help to elect a leader. Its text includes the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +81,11 @@ pub struct WaitState {
     /// The highest floor that a voter reported at the last review. It is never stored or passed on,
     /// so it lasts only while that voter runs and waits.
     peer_floor: LogPosition,
+    /// The voters that have reported data with which they cannot start, and have not run since. They
+    /// have no floor, so they may have acknowledged any entry.
+    damaged_voters: BTreeSet<MemberId>,
+    /// Whether an operator has given up on the `damaged_voters`.
+    is_damage_accepted: bool,
     /// Number of messages from another cluster's leader since the start or the last lifted fence.
     calls: u64,
     /// Number of ticks since the last of those, or since the start.
@@ -114,6 +119,17 @@ impl WaitState {
             && !matches!(self.logs.get(&message.from), Some(LogEnd::At(_)))
     }
 
+    /// Updates the damaged voters from the `responses` at the peers' URLs.
+    pub(crate) fn note_damage(&mut self, cx: Context, responses: &BTreeMap<MemberId, PeerStatus>) {
+        for id in &cx.applied.conf_state().voters {
+            match responses.get(id) {
+                Some(PeerStatus::Repairing { .. }) => _ = self.damaged_voters.insert(*id),
+                Some(PeerStatus::Running(_)) => _ = self.damaged_voters.remove(id),
+                _ => {}
+            }
+        }
+    }
+
     /// Collects the logs of this member, of `peers` and of recent candidates.
     fn collect_logs(&mut self, cx: Context, peers: &[&MemberStatus]) {
         self.candidates.retain(|_, (_, until_ms)| *until_ms > cx.now_ms);
@@ -129,7 +145,11 @@ impl WaitState {
         }
         self.logs.insert(cx.member_id, LogEnd::At(cx.raft.last_position()));
 
-        let voters = peers.iter().filter(|peer| peer.voters.contains(&peer.id()));
+        // Either side may have lost the entry that made the peer a voter.
+        let known_voters = &cx.applied.conf_state().voters;
+        let voters = peers
+            .iter()
+            .filter(|peer| peer.voters.contains(&peer.id()) || known_voters.contains(&peer.id()));
         let floors = voters.map(|peer| peer.provenance.floor.position());
         self.peer_floor = floors.max().unwrap_or_default();
         if failpoint::mutant!("emptyVoterIgnoresFloor") {
@@ -164,7 +184,19 @@ impl<T> Member<T> {
     /// have had any entry, so it observes its peers' floors too.
     fn vote_floor(&self) -> LogPosition {
         let own = self.provenance().floor.position();
-        if self.is_empty() { own.max(self.wait_state.peer_floor) } else { own }
+
+        if self.awaits_damaged_voter() {
+            UNREACHABLE_FLOOR
+        } else if self.is_empty() {
+            own.max(self.wait_state.peer_floor)
+        } else {
+            own
+        }
+    }
+
+    fn awaits_damaged_voter(&self) -> bool {
+        let WaitState { damaged_voters, is_damage_accepted, .. } = &self.wait_state;
+        self.is_empty() && !damaged_voters.is_empty() && !is_damage_accepted
     }
 
     fn is_empty(&self) -> bool {
@@ -278,7 +310,8 @@ impl<T> Member<T> {
             && !self.comparison.has_fetched()
             && self.applied.conf_state().voters.len() > 1;
 
-        let floor = if self.is_fenced() || is_blind { FENCED_FLOOR } else { self.vote_floor() };
+        let floor =
+            if self.is_fenced() || is_blind { UNREACHABLE_FLOOR } else { self.vote_floor() };
         self.raft.set_vote_floor(floor);
         self.raft.set_forgotten_term(self.provenance().floor.lost().term);
     }
@@ -395,7 +428,10 @@ impl<T> Member<T> {
         if let Wait::Called(peer) | Wait::Recovered(peer) = wait {
             self.set_fence(Fence::Overridden(peer));
         }
-        if self.provenance_state.provenance.floor.lower_to(best_log) {
+
+        let awaits_damaged_voter = self.awaits_damaged_voter();
+        self.wait_state.is_damage_accepted |= awaits_damaged_voter;
+        if self.provenance_state.provenance.floor.lower_to(best_log) || awaits_damaged_voter {
             self.report_loss("an operator has run etcdctl cluster resume");
             self.update_vote_floor();
         }
