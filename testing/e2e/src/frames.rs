@@ -17,6 +17,7 @@ pub const HEADERS: u8 = 1;
 pub const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 pub const GOAWAY: u8 = 7;
+pub const WINDOW_UPDATE: u8 = 8;
 
 /// Encodes one HTTP/2 frame.
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -179,17 +180,31 @@ impl RawConnection {
     /// Connects with the largest flow-control windows and waits until the server has acknowledged
     /// the settings.
     pub fn open(address: &str) -> RawConnection {
+        let increment = frame(WINDOW_UPDATE, 0, 0, &(Self::WINDOW_MAX - 65_535).to_be_bytes());
+        let mut connection = RawConnection::connect(address, Self::WINDOW_MAX);
+        connection.send(&increment);
+        connection.until(|frame| frame.kind == SETTINGS && frame.flags == 1);
+        connection.send(&frame(SETTINGS, 1, 0, &[]));
+        connection
+    }
+
+    /// Connects with stream windows of one byte, and waits until oxetcd has opened its own windows
+    /// or has closed the connection. More than 64 KiB before that would violate flow control.
+    pub fn open_unread(address: &str) -> RawConnection {
+        let mut connection = RawConnection::connect(address, 1);
+        while connection.receive().is_some_and(|frame| frame.kind != WINDOW_UPDATE) {}
+        connection.send(&frame(SETTINGS, 1, 0, &[]));
+        connection
+    }
+
+    fn connect(address: &str, window: u32) -> RawConnection {
         let stream = TcpStream::connect(address).expect("failed to connect to the server");
         stream
             .set_read_timeout(Some(Duration::from_secs(120)))
             .expect("a nonzero timeout is valid");
+
         let mut connection = RawConnection(stream);
-        let increment = (Self::WINDOW_MAX - 65_535).to_be_bytes();
-        connection.send(
-            &[&PREFACE[..], &stream_window(Self::WINDOW_MAX), &frame(8, 0, 0, &increment)].concat(),
-        );
-        connection.until(|frame| frame.kind == SETTINGS && frame.flags == 1);
-        connection.send(&frame(SETTINGS, 1, 0, &[]));
+        connection.send(&[&PREFACE[..], &stream_window(window)].concat());
         connection
     }
 

@@ -56,8 +56,8 @@ const DRAIN_IDLE: Duration = Duration::from_millis(700);
 /// with [`DRAIN_IDLE`], an unresponsive client delays the shutdown by one second.
 const DRAIN_LINGER: Duration = Duration::from_millis(300);
 
-/// Bytes charged for an open stream in addition to its headers. This covers h2's state, the call's
-/// tasks and channels, and messages too small to be counted individually.
+/// Bytes charged for an open stream in addition to its headers. This covers h2's state, and the
+/// call's tasks and channels.
 const STREAM_COST: usize = 12 << 10;
 /// Bytes charged for each frame that arrives while the client is not reading, because h2 may queue
 /// a reset for it.

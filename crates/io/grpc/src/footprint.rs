@@ -4,6 +4,8 @@
 //! exception: an empty operation of a Txn is 2 bytes on the wire and well over 100 in memory.
 
 use api::pb::etcdserverpb as pb;
+use api::pb::v3lockpb::LockRequest;
+use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
 /// Estimated bytes per decoded comparison or operation of a Txn. An operation's size is counted
@@ -22,6 +24,9 @@ const FAILURE: u32 = 3;
 const REQUEST_TXN: u32 = 4;
 /// Bytes of a watcher and its entries in the watch hub's indexes, without its keys.
 const WATCHER: usize = 320;
+/// Copies of the name of a lock or election while a call joins the queue: its key and both ends of
+/// the prefix, and eight more in the encoded transaction.
+const NAME_COPIES: usize = 11;
 
 /// Returns the bytes that `message`, a request of the method named `method`, needs in addition to
 /// its encoding.
@@ -29,8 +34,14 @@ pub(crate) fn decoded_footprint(method: &str, message: &[u8]) -> usize {
     match method {
         "Txn" => scan_txn(message).unwrap_or(message.len() / ELEMENT_MIN) * TXN_ELEMENT,
         "MemberAdd" | "MemberUpdate" => message.len() / ELEMENT_MIN * 2 * size_of::<String>(),
+        "Lock" | "Campaign" | "Observe" => name_len(message) * NAME_COPIES,
         _ => 0,
     }
+}
+
+/// Returns the length of the name in a Lock, Campaign or Observe request. All have it as field 1.
+fn name_len(message: &[u8]) -> usize {
+    LockRequest::decode(message).map_or(message.len(), |request| request.name.len())
 }
 
 /// Returns the bytes that the watcher created by `request` holds for its lifetime.
@@ -105,7 +116,14 @@ fn split_off_field<'a>(message: &mut &'a [u8]) -> Option<(u32, WireType, &'a [u8
 mod tests {
     use super::*;
     use pb::request_op::Request;
-    use prost::Message as _;
+
+    #[test]
+    fn name_of_an_election_counts_many_times_but_its_value_does_not() {
+        let [name, value] = [100, 5000].map(|len| vec![7; len].into());
+        let campaign = api::pb::v3electionpb::CampaignRequest { name, lease: 1, value };
+
+        assert_eq!(decoded_footprint("Campaign", &campaign.encode_to_vec()), 100 * NAME_COPIES);
+    }
 
     #[test]
     fn counts_nested_elements_but_not_the_contents_of_values() {

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Status;
 
-/// Size in bytes up to which a request or a response is not counted, because the cost of its stream
-/// covers it. Most calls therefore never take the accountant's lock.
+/// Size in bytes up to which a request or a response is not counted, and comes out of the
+/// reserve. Most calls therefore never take the accountant's lock.
 pub const EXEMPT_BYTES: usize = 4 << 10;
 
 const TOO_LARGE: api::Error = api::Error::Coded(

@@ -934,16 +934,14 @@ fn cancel_reason(error: &api::Error) -> String {
 }
 
 /// Returns the key and range end to watch, or the cancel reason if that range is empty.
+///
+/// They share the memory of the request, because only one copy is charged to the client.
 fn watched_range(r: &pb::WatchCreateRequest) -> Result<(Bytes, Bytes), String> {
     // A zero byte is the smallest key. As a range end, it means that the range has no end.
     const ZERO_BYTE: &[u8] = &[0];
 
-    let key = if r.key.is_empty() {
-        Bytes::from_static(ZERO_BYTE)
-    } else {
-        Bytes::copy_from_slice(&r.key)
-    };
-    let end = Bytes::copy_from_slice(&r.range_end);
+    let key = if r.key.is_empty() { Bytes::from_static(ZERO_BYTE) } else { r.key.clone() };
+    let end = r.range_end.clone();
 
     let is_bounded_range = !end.is_empty() && end != ZERO_BYTE;
     if is_bounded_range && key >= end {

@@ -5,7 +5,8 @@ use super::memory::gzip;
 use crate::tools::wait_until;
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::frames::{
-    HEADERS, call, frame, message_frames, preface_and_settings, stream_window,
+    HEADERS, RawConnection, WINDOW_UPDATE, call, frame, message_frames, preface_and_settings,
+    stream_window,
 };
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
@@ -66,17 +67,16 @@ impl Attack {
     }
 
     /// Sends the calls, and returns the open connections.
-    fn launch(&self, server: &Server) -> Vec<TcpStream> {
+    fn launch(&self, server: &Server) -> Vec<RawConnection> {
         let connect = |connection: u32| {
-            let mut bytes = [preface_and_settings(), stream_window(1)].concat();
+            let mut bytes = Vec::new();
             for stream in 0..self.streams {
                 bytes.extend((self.frames)(2 * stream + 1, connection * self.streams + stream));
             }
 
-            let mut tcp = TcpStream::connect(server.client_address()).unwrap();
-            // The member may close the connection at any point.
-            let _ = tcp.write_all(&bytes);
-            tcp
+            let mut connection = RawConnection::open_unread(&server.client_address());
+            connection.send(&bytes);
+            connection
         };
         (0..self.connections).map(connect).collect()
     }
@@ -101,7 +101,16 @@ fn request_attacks() -> Vec<Attack> {
         let creates = message_frames(id, false, &create, false).repeat(3);
         [call(id, request::WATCH, &[]), creates].concat()
     };
+    // This is nearly the largest watcher that is not counted.
+    let medium_watcher = |id, n| {
+        let key = format!("{n:03700}");
+        let create = request::create(request::watch(&key, "")).encode_to_vec();
+        [call(id, request::WATCH, &[]), message_frames(id, false, &create, false)].concat()
+    };
     let large_watcher = request::create(request::watch(&"k".repeat(2_000_000), ""));
+    let long_lock = api::pb::v3lockpb::LockRequest { name: vec![b'n'; 100_000].into(), lease: 0 };
+    let long_locks =
+        Attack::compressed("long lock names", "/v3lockpb.Lock/Lock", &long_lock.encode_to_vec());
 
     vec![
         Attack {
@@ -123,8 +132,15 @@ fn request_attacks() -> Vec<Attack> {
             streams: 2000,
             frames: Box::new(small_watchers),
         },
+        Attack {
+            name: "medium watchers",
+            connections: 200,
+            streams: 250,
+            frames: Box::new(medium_watcher),
+        },
         Attack::compressed("empty operations", request::TXN, &b"\x12\x00".repeat(100_000)),
         Attack::compressed("large watchers", request::WATCH, &large_watcher.encode_to_vec()),
+        Attack { streams: 1000, ..long_locks },
     ]
 }
 
@@ -179,6 +195,7 @@ async fn assert_survives(name: &str, attacks: &[Attack]) {
     let connections: Vec<_> = attacks.iter().map(|attack| attack.launch(&server)).collect();
     settle(&server).await;
     assert_below_limit(&server, name);
+    assert!(!server.log().contains("FLOW_CONTROL_ERROR"), "{name} did not reach the member");
 
     drop(connections);
     let client = Wire::retrying(&server.client_url());
@@ -290,7 +307,7 @@ fn request_json_list(server: &Server) -> TcpStream {
 }
 
 /// Attaches 740,000 keys to 200 leases, and sends the revocations of all at once.
-async fn revoke_large_leases(server: &Server) -> Vec<TcpStream> {
+async fn revoke_large_leases(server: &Server) -> Vec<RawConnection> {
     let client = Wire::connect(&server.client_url()).await;
     for lease in 1..=200 {
         grant(&client, lease, 3600).await;
@@ -477,7 +494,6 @@ fn kernel_send_bytes(server: &Server) -> u64 {
 
 #[tokio::test]
 async fn unread_responses_do_not_fill_the_kernel_buffers() {
-    const WINDOW_UPDATE: u8 = 8;
     const WINDOW_BYTES: u32 = 1 << 30;
 
     oxetcd_e2e::long_test!();
