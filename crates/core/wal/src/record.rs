@@ -22,6 +22,8 @@ pub(crate) const READ_CHUNK: usize = 256 << 10;
 const SYNC_TAG_KEY: u8 = 15 << 3 | 5;
 /// Size of a sync marker's frame, in bytes.
 pub(crate) const SYNC_MARKER_BYTES: usize = 24;
+/// Size of the frame of the CRC record that starts a segment, in bytes.
+const CRC_RECORD_BYTES: u64 = 16;
 /// Maximum size of an encoded hard state, in bytes: three varints with their keys.
 const HARD_STATE_BYTES_MAX: usize = 33;
 
@@ -81,7 +83,7 @@ impl Encoder {
         self.frame(kind, Some((data, &[])));
     }
 
-    /// Appends a raft entry. Equivalent to `record(Kind::Entry, &entry.encode())`, but copies the
+    /// Appends a raft entry. Unlike `record(Kind::Entry, &entry.encode())`, it copies the
     /// payload only once.
     pub(crate) fn entry(&mut self, entry: &Entry) -> Result<(), WalError> {
         let bytes = entry.data.len() as u64;
@@ -406,7 +408,7 @@ fn parse(bytes: &[u8], crc: &mut u32) -> Result<(Kind, Bytes), String> {
 /// does not cover.
 fn is_plausible(kind: Kind, offset: u64, data: &Bytes) -> bool {
     // The metadata follows the CRC record that starts a segment.
-    let is_second = (1..=SYNC_MARKER_BYTES as u64).contains(&offset);
+    let is_second = offset == CRC_RECORD_BYTES;
 
     // All etcd versions write the three fields of a hard state. An entry without data has the same
     // ones: its type, which is then 0, reads as the term, and its term as the vote.
@@ -417,10 +419,10 @@ fn is_plausible(kind: Kind, offset: u64, data: &Bytes) -> bool {
 
     match kind {
         Kind::Metadata => is_second,
-        _ if is_second => false,
         Kind::Entry => as_hard_state().is_none_or(|state| state.term.0 == 0),
         Kind::State => as_hard_state().is_some_and(|state| state.term.0 != 0 || state.vote.0 == 0),
-        Kind::Crc | Kind::Snapshot => true,
+        Kind::Snapshot => !is_second,
+        Kind::Crc => true,
     }
 }
 

@@ -312,3 +312,23 @@ fn flipped_record_type_is_damage_or_harmless() {
     }
     assert!(damaged >= 45, "{damaged}");
 }
+
+#[test]
+fn segment_that_has_lost_its_header_is_still_read_after_new_writes() {
+    let mut log = Fixture::new(0);
+    log.write(1, 1..=14);
+    log.wal = None;
+    let last = log.segments().pop().unwrap();
+    assert_ne!(last, log.segments()[0]);
+    log.zero(&last, 0..log.disk.read_whole(&last).unwrap().len());
+
+    let disk = log.disk.shared();
+    let open = || Wal::open(disk.clone(), Path::new(DIR), &WalSnapshot::default(), OPTIONS);
+    let (wal, replay) = open().unwrap();
+    let next = replay.entries.len() as u64 + 1;
+    log.wal = Some(wal);
+    log.write(2, next..=next);
+    log.wal = None;
+
+    assert_eq!(open().unwrap().1.entries.last(), Some(&entry(2, next)));
+}
