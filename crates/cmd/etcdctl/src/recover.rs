@@ -31,6 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ORDER_ATTEMPTS: u32 = 3;
 /// How long an order whose connection broke may still be on its way, or be checked by the member.
 const ORDER_TRANSIT: Duration = Duration::from_secs(2);
+/// How long a survivor may take to rejoin if its response is lost. The others wait for their orders.
+const REJOIN_WAIT: Duration = Duration::from_secs(60);
 /// Maximum time for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -501,7 +503,7 @@ impl Recovery<'_> {
 
         self.deliver_order(chosen, false)?;
         eprint_line(format!("Waiting for {name} to copy its database and restart"));
-        let outcome = self.wait_for(chosen, |current| {
+        let outcome = self.wait_for(chosen, None, |current| {
             if is_old_cluster(current) { !current.is_pending } else { current.leader != 0 }
         })?;
 
@@ -528,7 +530,7 @@ impl Recovery<'_> {
             ));
         }
 
-        self.wait_for(survivor, |current| current.successor != 0)?;
+        self.wait_for(survivor, None, |current| current.successor != 0)?;
         self.deliver_order(survivor, true)?;
         self.say(format!("{name} sets its files aside and rejoins."))
     }
@@ -544,7 +546,8 @@ impl Recovery<'_> {
             eprint_line(format!("Checking whether {name} has accepted the order"));
 
             let sent = Instant::now();
-            let outcome = self.wait_for(to, |current| {
+            let deadline = rejoin.then(|| sent + REJOIN_WAIT);
+            let outcome = self.wait_for(to, deadline, |current| {
                 has_moved(current) || !current.is_pending && sent.elapsed() >= ORDER_TRANSIT
             })?;
             if has_moved(&outcome) {
@@ -580,10 +583,11 @@ impl Recovery<'_> {
         }
     }
 
-    /// Polls `member` until its assessment `is_final`.
+    /// Polls `member` until its assessment `is_final`, for at most until `deadline`.
     fn wait_for(
         &self,
         member: &Respondent,
+        deadline: Option<Instant>,
         is_final: impl Fn(&Assessment) -> bool,
     ) -> Result<Assessment, Exit> {
         loop {
@@ -594,7 +598,10 @@ impl Recovery<'_> {
                 return Ok(assessment);
             }
 
-            if self.ctl.is_timeout_given() && self.started.elapsed() >= self.ctl.timeout() {
+            let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            if is_late
+                || self.ctl.is_timeout_given() && self.started.elapsed() >= self.ctl.timeout()
+            {
                 return Err(Exit::error(format!(
                     "timed out waiting for {}; run the same command again to resume",
                     member.endpoint
