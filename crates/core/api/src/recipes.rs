@@ -120,9 +120,11 @@ pub fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// Builds a watch on `key` that starts after `revision`.
+/// Builds a watch on `key` that starts after `revision`. It copies the key, which may share its
+/// memory with a large value.
 pub fn watch_after(key: &Bytes, revision: i64) -> pb::WatchCreateRequest {
-    pb::WatchCreateRequest { key: key.clone(), start_revision: revision + 1, ..Default::default() }
+    let key = Bytes::copy_from_slice(key);
+    pb::WatchCreateRequest { key, start_revision: revision + 1, ..Default::default() }
 }
 
 fn get(key: &Bytes) -> pb::RequestOp {

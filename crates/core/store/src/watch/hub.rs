@@ -935,7 +935,8 @@ fn cancel_reason(error: &api::Error) -> String {
 
 /// Returns the key and range end to watch, or the cancel reason if that range is empty.
 ///
-/// They share the memory of the request, because only one copy is charged to the client.
+/// They are not copied, because the client is charged for only one copy. The request's keys must
+/// therefore not be part of a larger buffer.
 fn watched_range(r: &pb::WatchCreateRequest) -> Result<(Bytes, Bytes), String> {
     // A zero byte is the smallest key. As a range end, it means that the range has no end.
     const ZERO_BYTE: &[u8] = &[0];
