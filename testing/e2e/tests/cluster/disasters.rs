@@ -292,39 +292,56 @@ async fn empty_voter_does_not_get_around_a_vote_floor_until_one_command() {
     assert!(cluster.actions(1, "accept_loss") > 0.0);
 }
 
-/// That peer's database has never been flushed, so it has forgotten that it is a voter.
-#[tokio::test]
-async fn empty_voter_honors_the_floor_of_a_peer_that_has_lost_its_whole_wal() {
-    let dir = TempDir::for_cluster("empty-voter-no-wal");
-    let mut cluster = lose_entries_and_volume(&dir).await;
-    std::fs::write(cluster.member_file(1, FIRST_SEGMENT), [0xff; 1 << 16]).unwrap();
-
-    let _damaged = cluster.launch(1).clone().with_flags(AUTOPILOT).spawn();
-
-    expect_log(cluster.server(0), "votes only for members that have them");
-}
-
-/// That peer cannot tell where its log ended, so it reports no floor.
-#[tokio::test]
-async fn empty_voter_waits_for_a_peer_that_cannot_start_until_one_command() {
-    let dir = TempDir::for_cluster("empty-voter-repair");
-    let mut cluster = lose_entries_and_volume(&dir).await;
-    for file in [FIRST_SEGMENT, "snap/db"] {
+/// Overwrites these `files` of member 1 after [`lose_entries_and_volume`], and starts it with
+/// autopilot. Returns once the empty member 0 waits because of it.
+async fn damage_beside_empty_voter(dir: &TempDir, files: &[&str]) -> (TestCluster, Server) {
+    let mut cluster = lose_entries_and_volume(dir).await;
+    for file in files {
         std::fs::write(cluster.member_file(1, file), [0xff; 1 << 16]).unwrap();
     }
 
     let damaged = cluster.launch(1).clone().with_flags(AUTOPILOT).spawn();
     expect_log(cluster.server(0), "votes only for members that have them");
-    damaged.kill();
+    (cluster, damaged)
+}
+
+/// Checks that the lagging member 2 is elected only after `etcdctl cluster resume`.
+async fn assert_only_resume_elects(cluster: &mut TestCluster) {
     cluster.spawn(2);
+    expect_log(cluster.server(0), "votes only for members that have them");
     expect_log(cluster.server(0), "rejected MsgPreVote");
     assert!(!cluster.server(2).log().contains("became leader"));
 
     let resume = ["--endpoints", &cluster.url(0), "cluster", "resume", "--yes"];
     let has_resumed = async || run(tool("etcdctl").args(resume)).status.success();
     cluster.wait_until("the command succeeds", has_resumed).await;
-    assert!((44..60).contains(&count_keys(&cluster, 2, "acknowledged-").await));
+    assert!((44..60).contains(&count_keys(cluster, 2, "acknowledged-").await));
     assert!(cluster.actions(0, "accept_loss") > 0.0);
+}
+
+/// That peer's database has never been flushed, so it has forgotten that it is a voter.
+#[tokio::test]
+async fn empty_voter_waits_beside_a_peer_that_has_lost_its_whole_wal() {
+    let dir = TempDir::for_cluster("empty-voter-no-wal");
+    let (mut cluster, _damaged) = damage_beside_empty_voter(&dir, &[FIRST_SEGMENT]).await;
+
+    assert_only_resume_elects(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn empty_voter_remembers_a_peer_that_could_not_start() {
+    let dir = TempDir::for_cluster("empty-voter-repair");
+    let (mut cluster, damaged) = damage_beside_empty_voter(&dir, &[FIRST_SEGMENT, "snap/db"]).await;
+
+    damaged.kill();
+    let provenance = cluster.member_file(0, "provenance");
+    let is_saved =
+        async || std::fs::read_to_string(&provenance).unwrap().contains("damaged_voters");
+    cluster.wait_until("the wait is saved", is_saved).await;
+    cluster.kill(0);
+    cluster.spawn(0);
+
+    assert_only_resume_elects(&mut cluster).await;
 }
 
 #[tokio::test]

@@ -251,7 +251,7 @@ impl<T> Member<T> {
         }
 
         self.review_fence(&responses);
-        self.wait_state.note_damage(context!(self), &responses);
+        self.review_damaged_voters(&responses, &peers);
         self.review_floor(&own, &peers);
 
         if own.lineage() == Lineage::UNKNOWN

@@ -10,7 +10,7 @@ use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
 use disk::SharedDisk;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
@@ -130,6 +130,8 @@ struct ProvenanceV1 {
     is_forced: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     fence: Option<Fence>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    damaged_voters: BTreeSet<MemberId>,
 }
 
 impl ProvenanceV1 {
@@ -177,6 +179,7 @@ impl ProvenanceV1 {
                 disputed: self.disputed.into_iter().map(dispute).collect(),
             },
             floor: Floor::at(self.vote_floor),
+            damaged_voters: self.damaged_voters,
             fence: self.fence.unwrap_or_default(),
             is_forced: self.is_forced.unwrap_or_default(),
         };
@@ -196,6 +199,7 @@ pub fn encode_provenance(provenance: &Provenance) -> Vec<u8> {
         forced_at: Some(provenance.history.forced_at),
         is_forced: Some(provenance.is_forced),
         fence: Some(provenance.fence),
+        damaged_voters: provenance.damaged_voters.clone(),
         ..ProvenanceV1::for_peers(provenance)
     };
     file.encode()

@@ -8,7 +8,7 @@ use crate::{Evidence, Fatal, Floor, History, Layout};
 use api::{Identity, Lineage, LogIndex, MemberId};
 use disk::SharedDisk;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 /// The origin of one member's data.
@@ -26,6 +26,9 @@ pub struct Provenance {
     pub history: History,
     pub evidence: Evidence,
     pub floor: Floor,
+    /// While this member is empty: the voters that it has seen too damaged to tell which entries
+    /// they have acknowledged.
+    pub damaged_voters: BTreeSet<MemberId>,
     pub fence: Fence,
     /// Whether every start since the lineage began had `--force-new-cluster`. If so, the flag was
     /// left in place by mistake.

@@ -15,7 +15,7 @@ use crate::status::{MemberStatus, PeerStatus};
 use crate::{Action, Fence, LogEnd, Member, Provenance};
 use api::raft::{Message, MessageType};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Number of election timeouts for which a vote request shows where its sender's log ends. A voter
 /// without a leader sends one at least every second timeout.
@@ -49,8 +49,8 @@ impl std::fmt::Display for Wait {
         match self {
             Wait::Entries => f.write_str(
                 "this member lacks entries that may have been acknowledged, and votes only for \
-                 members that have them; start those members. If they are lost, run etcdctl \
-                 cluster resume",
+                 members that have them; start those members, and check that this one's volume \
+                 is mounted. If the entries are lost, run etcdctl cluster resume",
             ),
             Wait::Called(leader) => write!(
                 f,
@@ -81,10 +81,7 @@ pub struct WaitState {
     /// The highest floor that a voter reported at the last review. It is never stored or passed on,
     /// so it lasts only while that voter runs and waits.
     peer_floor: LogPosition,
-    /// The voters that have reported data with which they cannot start, and have not run since. They
-    /// have no floor, so they may have acknowledged any entry.
-    damaged_voters: BTreeSet<MemberId>,
-    /// Whether an operator has given up on the `damaged_voters`.
+    /// Whether an operator has given up on the [`Provenance::damaged_voters`].
     is_damage_accepted: bool,
     /// Number of messages from another cluster's leader since the start or the last lifted fence.
     calls: u64,
@@ -119,17 +116,6 @@ impl WaitState {
             && !matches!(self.logs.get(&message.from), Some(LogEnd::At(_)))
     }
 
-    /// Updates the damaged voters from the `responses` at the peers' URLs.
-    pub(crate) fn note_damage(&mut self, cx: Context, responses: &BTreeMap<MemberId, PeerStatus>) {
-        for id in &cx.applied.conf_state().voters {
-            match responses.get(id) {
-                Some(PeerStatus::Repairing { .. }) => _ = self.damaged_voters.insert(*id),
-                Some(PeerStatus::Running(_)) => _ = self.damaged_voters.remove(id),
-                _ => {}
-            }
-        }
-    }
-
     /// Collects the logs of this member, of `peers` and of recent candidates.
     fn collect_logs(&mut self, cx: Context, peers: &[&MemberStatus]) {
         self.candidates.retain(|_, (_, until_ms)| *until_ms > cx.now_ms);
@@ -145,11 +131,7 @@ impl WaitState {
         }
         self.logs.insert(cx.member_id, LogEnd::At(cx.raft.last_position()));
 
-        // Either side may have lost the entry that made the peer a voter.
-        let known_voters = &cx.applied.conf_state().voters;
-        let voters = peers
-            .iter()
-            .filter(|peer| peer.voters.contains(&peer.id()) || known_voters.contains(&peer.id()));
+        let voters = peers.iter().filter(|peer| peer.voters.contains(&peer.id()));
         let floors = voters.map(|peer| peer.provenance.floor.position());
         self.peer_floor = floors.max().unwrap_or_default();
         if failpoint::mutant!("emptyVoterIgnoresFloor") {
@@ -195,8 +177,38 @@ impl<T> Member<T> {
     }
 
     fn awaits_damaged_voter(&self) -> bool {
-        let WaitState { damaged_voters, is_damage_accepted, .. } = &self.wait_state;
-        self.is_empty() && !damaged_voters.is_empty() && !is_damage_accepted
+        let is_voter = |id| self.applied.conf_state().voters.contains(id);
+        self.is_empty() && self.provenance().damaged_voters.iter().any(is_voter)
+    }
+
+    /// Records the voters whose floors this member cannot learn, if it is empty. `peers` are those
+    /// `responses` that have its history.
+    pub(crate) fn review_damaged_voters(
+        &mut self,
+        responses: &BTreeMap<MemberId, PeerStatus>,
+        peers: &[&MemberStatus],
+    ) {
+        let is_damaged = |id: &MemberId| {
+            let was_damaged = self.provenance().damaged_voters.contains(id);
+            let Some(peer) = peers.iter().find(|peer| peer.id() == *id) else {
+                return was_damaged
+                    || matches!(responses.get(id), Some(PeerStatus::Repairing { .. }));
+            };
+
+            // A member that has lost its whole log does not know that its floor is a voter's.
+            let has_floor = peer.provenance.floor.position().term > Term(1);
+            let has_log = LogEnd::of(peer.last, peer.lineage()) != LogEnd::Empty;
+            if has_floor { !peer.voters.contains(id) } else { was_damaged && !has_log }
+        };
+
+        let is_relevant = self.is_empty() && !self.wait_state.is_damage_accepted;
+        let voters = self.applied.conf_state().voters.iter().copied();
+        let damaged_voters = voters.filter(|id| is_relevant && is_damaged(id)).collect();
+
+        if damaged_voters != self.provenance().damaged_voters {
+            self.provenance_state.provenance.damaged_voters = damaged_voters;
+            self.provenance_state.save(&mut self.out.wal_tasks);
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -252,7 +264,8 @@ impl<T> Member<T> {
         let must_yield = own.has_unconfirmed_log() && self.can_others_elect(peers);
         let floor = &mut self.provenance_state.provenance.floor;
         if !must_yield && floor.review(&newest.voters, &self.wait_state.logs) {
-            self.report_loss("every voter has answered, and none has them");
+            let best_log = floor.position();
+            self.report_loss(best_log, "every voter has answered, and none has them");
         }
         self.update_vote_floor();
     }
@@ -286,15 +299,15 @@ impl<T> Member<T> {
         if lost > last || is_replaced {
             floor.lower_to(applied);
             floor.raise(applied);
-            self.report_loss("the other members have gone on without them");
+            self.report_loss(applied, "the other members have gone on without them");
             self.update_vote_floor();
         }
     }
 
-    /// Saves and reports a floor that has been lowered for `reason`.
-    fn report_loss(&mut self, reason: &str) {
+    /// Saves and reports that the entries after `best_log` have been given up for `reason`.
+    fn report_loss(&mut self, best_log: LogPosition, reason: &str) {
         tracing::error!(
-            best_log = %self.provenance().floor.position(),
+            %best_log,
             reason,
             "no longer waiting for entries that this member may once have had; any writes after \
              the best log are lost"
@@ -409,6 +422,10 @@ impl<T> Member<T> {
 
         let cx = context!(self);
         let voters = cx.voters();
+        // Without a member list, it knows no log to which it could lower its floor.
+        if voters.is_empty() {
+            return Ok(());
+        }
         if cx.count_connected(&voters, self.now_ms) <= voters.len() / 2 {
             return Err(
                 "no quorum is running; start more members, or run etcdctl cluster recover".into()
@@ -429,10 +446,13 @@ impl<T> Member<T> {
             self.set_fence(Fence::Overridden(peer));
         }
 
-        let awaits_damaged_voter = self.awaits_damaged_voter();
-        self.wait_state.is_damage_accepted |= awaits_damaged_voter;
-        if self.provenance_state.provenance.floor.lower_to(best_log) || awaits_damaged_voter {
-            self.report_loss("an operator has run etcdctl cluster resume");
+        let has_given_up = self.awaits_damaged_voter();
+        self.wait_state.is_damage_accepted |= has_given_up;
+        let provenance = &mut self.provenance_state.provenance;
+        provenance.damaged_voters.clear();
+
+        if provenance.floor.lower_to(best_log) || has_given_up {
+            self.report_loss(best_log, "an operator has run etcdctl cluster resume");
             self.update_vote_floor();
         }
         Ok(())
