@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ORDER_ATTEMPTS: u32 = 3;
 /// How long an order whose connection broke may still be on its way, or be checked by the member.
 const ORDER_TRANSIT: Duration = Duration::from_secs(2);
-/// How long a survivor may take to rejoin if its response is lost. The others wait for their orders.
+/// How long a survivor may take to rejoin if its response is lost, before the command fails.
 const REJOIN_WAIT: Duration = Duration::from_secs(60);
 /// Maximum time for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -150,7 +150,10 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
     let (waiting, others): (Vec<_>, Vec<_>) =
         respondents.iter().partition(|member| !member.assessment.wait.is_empty());
     let Some(first) = waiting.first() else {
-        return Err(Exit::error("no member withholds its vote, so there is nothing to resume"));
+        return Err(Exit::error(
+            "no member that responds withholds its vote, so there is nothing to resume; if one has \
+             never had a leader, its peers do not know its client URL, so add that to --endpoints",
+        ));
     };
 
     let is_serving = |other: &&&Respondent| {

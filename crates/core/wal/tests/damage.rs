@@ -295,7 +295,8 @@ fn flipped_record_type_is_damage_or_harmless() {
     let path = &log.segments()[0];
     let bytes = log.disk.read_whole(path).unwrap();
 
-    let (mut offset, mut damaged) = (0, 0);
+    let mut offset = 0;
+    let mut damaged = 0;
     while let len @ 1.. = usize::from(u16::from_le_bytes([bytes[offset], bytes[offset + 1]])) {
         // The type follows the length field and its protobuf key.
         let at = offset as u64 + 9;

@@ -78,7 +78,8 @@ fn classify_peer<'a>(
         Some(PeerStatus::Repairing { .. }) => {
             return PeerCondition::Incomparable(
                 "is being repaired, and may have the newest entries; wait for the repair, or \
-                 stop that member. If the repair waits for a running quorum, see etcdctl check doctor",
+                 stop that member. If the repair waits although a quorum runs, see etcdctl \
+                 check doctor",
             );
         }
         Some(PeerStatus::Untrusted) if failpoint::mutant!("untrustedPeerIsLost") => {

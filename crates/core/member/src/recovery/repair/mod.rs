@@ -288,8 +288,8 @@ impl Repair {
         Err(Fatal::Corrupt(format!(
             "cannot repair this member ({obstacle}). No file was deleted. Start the other \
              members and then this one. If they run without a leader, run etcdctl check doctor. If \
-             the majority is lost, run etcdctl cluster recover, or \
-             restore a backup if no member is intact. The repair is needed because: {}",
+             the majority is lost, run etcdctl cluster recover, or restore a backup if no member \
+             is intact. The repair is needed because: {}",
             self.error.cause()
         )))
     }
