@@ -332,11 +332,20 @@ pub struct Proxy {
 
 /// Returns the peak resident memory of a process, in KiB.
 pub fn memory_peak_kib(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("no /proc status");
-    let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("no VmHWM");
+    status_kib(pid, "VmHWM:")
+}
 
-    let number = line.split_whitespace().nth(1).expect("VmHWM should have a value");
-    number.parse().expect("VmHWM should be a number")
+/// Returns the resident pages of a process's program and libraries, in KiB.
+pub fn mapped_files_kib(pid: u32) -> u64 {
+    status_kib(pid, "RssFile:")
+}
+
+fn status_kib(pid: u32, name: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("no /proc status");
+    let line = status.lines().find(|line| line.starts_with(name)).expect("no such field");
+
+    let number = line.split_whitespace().nth(1).expect("the field should have a value");
+    number.parse().expect("the field should be a number")
 }
 
 impl Proxy {

@@ -682,8 +682,10 @@ async fn flood_of_any_method_or_path_stays_below_the_limit() {
         let _connections: Vec<_> = (0..connections).map(connect).collect();
         settle_for(&server, SETTLE_TIME / 6).await;
 
-        let peak_mib = server.memory_peak_kib() >> 10;
-        println!("{name}: {peak_mib} MiB");
+        // The limit leaves out the code, which in a debug build would take most of the reserve.
+        let code_kib = oxetcd_e2e::process::mapped_files_kib(server.pid());
+        let peak_mib = (server.memory_peak_kib() - code_kib) >> 10;
+        println!("{name}: {peak_mib} MiB, and {} MiB of code", code_kib >> 10);
         if peak_mib >= SMALL_LIMIT_MIB {
             failures.push((name, peak_mib));
         }
