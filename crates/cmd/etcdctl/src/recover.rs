@@ -586,7 +586,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// Polls `member` until its assessment `is_final`, for at most until `deadline`.
+    /// Polls `member` until its assessment `is_final`. Fails after `deadline`.
     fn wait_for(
         &self,
         member: &Respondent,

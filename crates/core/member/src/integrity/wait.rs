@@ -195,7 +195,8 @@ impl<T> Member<T> {
                     || matches!(responses.get(id), Some(PeerStatus::Repairing { .. }));
             };
 
-            // A member that has lost its whole log does not know that its floor is a voter's.
+            // A peer's floor takes over from this wait, but only if the peer still knows that it is
+            // a voter. Without a floor, it must have returned with data.
             let has_floor = peer.provenance.floor.position().term > Term(1);
             let has_log = LogEnd::of(peer.last, peer.lineage()) != LogEnd::Empty;
             if has_floor { !peer.voters.contains(id) } else { was_damaged && !has_log }
