@@ -5,6 +5,7 @@ use crate::node::{CLUSTER, Event, Node, TIMEOUT, cluster, wait_for_stream};
 use crate::raw;
 use api::raft::{Entry, EntryKind, Message, MessageType as T};
 use api::{LogIndex, MemberId, Term};
+use rafthttp::Timeouts;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -56,25 +57,34 @@ fn incomplete_large_post_is_progress() {
 
 #[test]
 fn heartbeat_response_overtakes_large_proposals() {
+    // Together, the proposals are much larger than a socket's buffers.
     const PROPOSALS: u64 = 16;
-    let nodes = cluster(&[1, 2]);
-    wait_for_stream(&nodes[0], &nodes[1], T::MsgApp);
-    wait_for_stream(&nodes[0], &nodes[1], T::MsgHeartbeat);
+    const PROPOSAL_BYTES: usize = 4 << 20;
 
-    let entry = Entry { data: vec![0; 4 << 20].into(), ..Entry::default() };
+    let node = Node::with_timeouts(1, Timeouts { read: TIMEOUT, write: TIMEOUT });
+    node.transport.add_peer(MemberId(2), &["http://127.0.0.1:9".to_owned()]).unwrap();
+    let (mut appends, _) = raw::open_stream(&node, 2, "msgapp");
+    let (mut messages, _) = raw::open_stream(&node, 2, "message");
+
+    let entry = Entry { data: vec![0; PROPOSAL_BYTES].into(), ..Entry::default() };
     for n in 1..=PROPOSALS {
-        let mut proposal = nodes[0].message(T::MsgProp, 2, n);
-        proposal.entries = vec![entry.clone()];
-        nodes[0].send(proposal);
+        node.send(Message { entries: vec![entry.clone()], ..node.message(T::MsgProp, 2, n) });
     }
-    nodes[0].send(nodes[0].message(T::MsgHeartbeatResp, 2, 0));
+    node.send(node.message(T::MsgHeartbeatResp, 2, 0));
 
-    let first = nodes[1].member.wait("either message", |event| match event {
-        Event::Received(m) if m.kind == T::MsgHeartbeatResp => Some(m.kind),
-        Event::Received(m) if m.index == LogIndex(PROPOSALS) => Some(m.kind),
-        _ => None,
+    // The response arrives while no proposal has been read. Only link heartbeats may precede it.
+    let kinds = std::iter::repeat_with(|| {
+        let chunk = raw::read_chunk(&mut messages).unwrap();
+        let (len, rest) = chunk.split_first_chunk().unwrap();
+        let first = rest[..u64::from_be_bytes(*len) as usize].to_vec();
+        Message::decode(first.into()).unwrap().kind
     });
-    assert_eq!(first, T::MsgHeartbeatResp);
+    let first = kinds.take(10).find(|kind| *kind != T::MsgHeartbeat);
+    assert_eq!(first, Some(T::MsgHeartbeatResp));
+
+    let chunks = std::iter::repeat_with(|| raw::read_chunk(&mut appends).unwrap());
+    let proposals = chunks.take(100).filter(|chunk| chunk.len() > PROPOSAL_BYTES);
+    assert_eq!(proposals.take(PROPOSALS as usize).count() as u64, PROPOSALS);
 }
 
 #[test]
