@@ -645,8 +645,8 @@ mod tests {
             format!("lookup x.org on {silent}: i/o timeout")
         );
 
-        // After a timeout, the next server is queried.
-        let resolver = Resolver { servers: vec![silent, server], ..resolver };
+        // After a timeout, the next server is queried. On a busy machine, it can time out too.
+        let resolver = Resolver { servers: vec![silent, server], attempts: 1000, ..resolver };
         assert_eq!(resolver.srv("_etcd-server._tcp.x.org").unwrap(), expected());
     }
 

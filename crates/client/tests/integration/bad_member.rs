@@ -1,7 +1,7 @@
 //! Tests that a client with the default settings works around one member that cannot serve.
 
 use crate::fake::{Action, Call, FakeServer};
-use crate::support::{TIMEOUT, eventually};
+use crate::support::{TIMEOUT, eventually, stop_clock};
 use oxetcd_client::pb::etcdserverpb as pb;
 use oxetcd_client::{Client, Config, Election, Error};
 use prost::Message as _;
@@ -39,6 +39,7 @@ async fn read_moves_away_from_a_frozen_member_and_later_calls_avoid_it() {
 
 #[tokio::test]
 async fn write_to_a_frozen_member_is_not_sent_again_and_its_drop_is_evidence() {
+    let _stopped = stop_clock();
     let frozen = FakeServer::start(|_, _| Action::Hang).await;
     let good = FakeServer::start(serve_normally).await;
     let client = Client::new(&config(&frozen, &good)).unwrap();

@@ -1,5 +1,6 @@
 //! Tests the error reported when a misbehaving listener prevents a connection.
 
+use crate::support::stop_clock;
 use api::pb::etcdserverpb as pb;
 use oxetcd_client::{Attempt, Client, Config, Method, Observer};
 use std::sync::{Arc, Mutex};
@@ -12,9 +13,18 @@ use tokio::net::TcpListener;
 async fn deadline_during_dial_reports_previous_dial_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to loopback");
     let port = listener.local_addr().expect("listener is bound").port();
+    let defaults = Config::default();
+    let failures = defaults.failures.clone();
+
+    // The deadline must not expire before the first dial has failed.
+    let _stopped = stop_clock();
     let server = tokio::spawn(async move {
         let first = listener.accept().await.expect("accept first connection");
         drop(first);
+        while failures.list().is_empty() {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::resume();
 
         let mut silent = Vec::new();
         loop {
@@ -33,7 +43,7 @@ async fn deadline_during_dial_reports_previous_dial_error() {
         endpoints: vec![format!("https://127.0.0.1:{port}")],
         tls: Some(tls::Settings { skip_verify: true, ..tls::Settings::default() }),
         observer: Some(observer),
-        ..Config::default()
+        ..defaults
     };
     let client = Client::connect(config)
         .await

@@ -233,13 +233,19 @@ async fn write_waiting_for_owner_respects_deadline() {
     fixture.client.send(owned).await.unwrap();
 
     let one = fixture.leasing().await;
-    let with_timeout = one.with_client(fixture.client.with_timeout(SHORT_TIMEOUT));
     let put = || pb::PutRequest { key: "a".into(), value: "1".into(), ..Default::default() };
 
-    // Check only the code, because the message depends on whether the client or the server times
-    // out first.
-    assert_eq!(with_timeout.put(put()).await.unwrap_err().code(), Some(Code::DeadlineExceeded));
-    assert_eq!(fixture.client.send(get("Leases/a")).await.unwrap().kvs[0].value, "REVOKE");
+    // On a busy machine, a short timeout can expire before the write has asked the owner.
+    let mut timeout = SHORT_TIMEOUT;
+    while fixture.client.send(get("Leases/a")).await.unwrap().kvs[0].value != "REVOKE" {
+        assert!(timeout < Duration::from_secs(60), "the owner was never asked");
+        let with_timeout = one.with_client(fixture.client.with_timeout(timeout));
+
+        // Check only the code, because the message depends on whether the client or the server
+        // times out first.
+        assert_eq!(with_timeout.put(put()).await.unwrap_err().code(), Some(Code::DeadlineExceeded));
+        timeout *= 2;
+    }
     assert_eq!(read(&one, "a").await, None, "nothing was written");
 
     fixture.client.send(pb::LeaseRevokeRequest { id: lease }).await.unwrap();

@@ -30,6 +30,17 @@ pub async fn serve_with(label: &str, binary: &Path, flags: &[&str]) -> (TempDir,
     (dir, server, client)
 }
 
+/// Stops the runtime's clock, so that no timer fires however busy the machine is. The clock jumps
+/// to the next timer once the result is dropped or [`TIMEOUT`] has passed.
+pub fn stop_clock() -> std::sync::mpsc::Sender<()> {
+    tokio::time::pause();
+
+    // Tokio does not advance a paused clock while a blocking task runs.
+    let (guard, dropped) = std::sync::mpsc::channel();
+    tokio::task::spawn_blocking(move || dropped.recv_timeout(TIMEOUT));
+    guard
+}
+
 /// Waits until `condition` holds.
 pub async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let poll = async {

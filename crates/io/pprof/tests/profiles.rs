@@ -7,6 +7,7 @@ use oxetcd_pprof::memory::Memory;
 use prost::Message as _;
 use std::hint::black_box;
 use std::io::Read as _;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 #[global_allocator]
@@ -17,6 +18,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 // string is NUL-terminated.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static ALLOCATOR_OPTIONS: &u8 = &oxetcd_pprof::JEMALLOC_OPTIONS.to_bytes_with_nul()[0];
+
+/// Held by the tests that allocate or free much memory, because the statistics cover the process.
+static MEMORY: Mutex<()> = Mutex::new(());
 
 /// The part of pprof's `Profile` message that these tests read.
 #[derive(prost::Message)]
@@ -46,6 +50,8 @@ fn burn_cpu(for_ms: u128) -> u64 {
 
 #[test]
 fn cpu_profile_contains_busy_function() {
+    let _exclusive = MEMORY.lock();
+
     // Retry until a sample hits the function, which can take several rounds on a loaded machine.
     let deadline = Instant::now() + Duration::from_secs(120);
     loop {
@@ -73,11 +79,13 @@ fn allocate_64_mib() -> Vec<Vec<u8>> {
 
 #[test]
 fn allocator_stats_reflect_allocations() {
+    let _exclusive = MEMORY.lock();
+
     let before = Memory::now().expect("jemalloc was built with statistics");
     let held = black_box(allocate_64_mib());
     let after = Memory::now().expect("jemalloc was built with statistics");
 
-    // Allow a margin, because other tests allocate and free concurrently.
+    // Allow a margin, because the allocator can free its caches at any time.
     assert!(after.allocated >= before.allocated + (32 << 20), "{before:?}, {after:?}");
     assert!(after.active >= before.active + (32 << 20), "{before:?}, {after:?}");
     drop(held);
@@ -85,6 +93,8 @@ fn allocator_stats_reflect_allocations() {
 
 #[test]
 fn heap_profile_contains_allocating_function() {
+    let _exclusive = MEMORY.lock();
+
     heap::start().expect("jemalloc profiling is enabled by ALLOCATOR_OPTIONS");
     let held = black_box(allocate_64_mib());
     let heap = Heap::now().expect("jemalloc can dump a heap profile");

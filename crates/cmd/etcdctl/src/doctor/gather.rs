@@ -838,7 +838,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stale_token_is_not_a_failure_if_client_can_log_in() {
         let endpoint = ["a:1".to_owned()];
         for (user, error, is_waited_for) in [

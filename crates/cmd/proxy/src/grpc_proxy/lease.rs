@@ -10,8 +10,9 @@ use oxetcd_net::producer;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
@@ -328,8 +329,10 @@ mod tests {
                 .expect("a client");
         let shared = Arc::new(SharedStream { client, state: Mutex::default() });
 
+        tokio::time::pause();
         let first = shared.renew(7);
         let coalesced = shared.renew(7);
+        tokio::time::resume();
         assert_eq!(
             shared.state.lock().waiting[&(1, 7)].len(),
             1,

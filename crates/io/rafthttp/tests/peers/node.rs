@@ -388,13 +388,19 @@ pub fn cluster(ids: &[u64]) -> Vec<Node> {
 }
 
 /// Waits until a stream is established, by sending messages of type `kind` until one arrives on a
-/// stream.
+/// stream. For MsgApp, that must be the append stream.
 pub fn wait_for_stream(from: &Node, to: &Node, kind: MessageType) {
+    // Appends can use the other stream too, but only the append stream's short frames omit this.
+    let mut probe = from.message(kind, to.id, 1);
+    if kind == MessageType::MsgApp {
+        probe.context = vec![1].into();
+    }
+
     let mut by_stream = |event: &Event| match event {
-        Event::Received(m) if m.kind == kind && m.from == MemberId(from.id) => Some(()),
+        Event::Received(m) if m.kind == kind && m.from == probe.from && m.context.is_empty() => {
+            Some(())
+        }
         _ => None,
     };
-    to.member.wait_with("a message on a stream", &mut by_stream, || {
-        from.send(from.message(kind, to.id, 1))
-    });
+    to.member.wait_with("a message on a stream", &mut by_stream, || from.send(probe.clone()));
 }
