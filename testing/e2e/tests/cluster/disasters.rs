@@ -16,20 +16,20 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-const AUTOPILOT: &[&str] = &["--autopilot"];
-const FIRST_SEGMENT: &str = "wal/0000000000000000-0000000000000000.wal";
+pub(super) const AUTOPILOT: &[&str] = &["--autopilot"];
+pub(super) const FIRST_SEGMENT: &str = "wal/0000000000000000-0000000000000000.wal";
 const FOREIGN: &str = "ignoring a peer that has a different history";
 
-fn tool(name: &str) -> Command {
+pub(super) fn tool(name: &str) -> Command {
     Command::new(programs_dir().join(name))
 }
 
 #[track_caller]
-fn expect_log(server: &Server, text: &str) {
+pub(super) fn expect_log(server: &Server, text: &str) {
     assert!(server.wait_for_log(text, CLUSTER_TIMEOUT), "no {text:?} in:\n{}", server.log());
 }
 
-fn wipe(cluster: &mut TestCluster, n: usize) {
+pub(super) fn wipe(cluster: &mut TestCluster, n: usize) {
     cluster.kill(n);
     std::fs::remove_dir_all(&cluster.launch(n).data_dir).unwrap();
 }
@@ -65,13 +65,13 @@ fn find_in_wal(cluster: &TestCluster, n: usize, marker: &str) -> (PathBuf, u64) 
 }
 
 /// Zeroes the WAL sector of member `n` that holds `marker`.
-fn lose_wal_sector(cluster: &TestCluster, n: usize, marker: &str) {
+pub(super) fn lose_wal_sector(cluster: &TestCluster, n: usize, marker: &str) {
     let (path, at) = find_in_wal(cluster, n, marker);
     let file = std::fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(&[0; 512], at / 512 * 512).unwrap();
 }
 
-async fn count_keys(cluster: &TestCluster, n: usize, prefix: &str) -> i64 {
+pub(super) async fn count_keys(cluster: &TestCluster, n: usize, prefix: &str) -> i64 {
     let range = request::range(prefix, &request::prefix_end(prefix));
     let found: pb::RangeResponse =
         cluster.retrying(n).unary(request::RANGE, &range).await.expect("range failed");
@@ -249,115 +249,6 @@ async fn member_that_lost_entries_does_not_elect_one_that_lacks_them() {
 
     cluster.start(0);
     assert_eq!(count_keys(&cluster, 0, "acknowledged-").await, 60);
-}
-
-/// Lets members 0 and 1 acknowledge writes without member 2. Member 1 then loses them, and member 0
-/// starts without its volume. Returns the cluster, in which only member 0 runs.
-async fn lose_entries_and_volume(dir: &TempDir) -> TestCluster {
-    let flags = ["--backend-batch-interval=1h"];
-    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &flags);
-    cluster.ensure_leader(0).await;
-    for n in 0..60 {
-        if n == 45 {
-            cluster.wait_for_revision(2, 45).await;
-            cluster.kill(2);
-        }
-        cluster.put_with_retry(0, &format!("acknowledged-{n:02}")).await;
-    }
-
-    cluster.kill(1);
-    wipe(&mut cluster, 0);
-    lose_wal_sector(&cluster, 1, "acknowledged-30");
-    cluster.spawn(0);
-    expect_log(cluster.server(0), "starting local member");
-    cluster
-}
-
-#[tokio::test]
-async fn empty_voter_does_not_get_around_a_vote_floor_until_one_command() {
-    let dir = TempDir::for_cluster("empty-voter");
-    let mut cluster = lose_entries_and_volume(&dir).await;
-
-    cluster.spawn(1);
-    expect_log(cluster.server(0), "votes only for members that have them");
-    cluster.spawn(2);
-    expect_log(cluster.server(2), "received MsgPreVoteResp rejection");
-    expect_log(cluster.server(1), "rejected MsgPreVote");
-    assert!(!(0..3).any(|n| cluster.server(n).log().contains("became leader")));
-
-    let resume = ["--endpoints", &cluster.url(1), "cluster", "resume", "--yes"];
-    let has_resumed = async || run(tool("etcdctl").args(resume)).status.success();
-    cluster.wait_until("the command succeeds", has_resumed).await;
-    assert!((44..60).contains(&count_keys(&cluster, 1, "acknowledged-").await));
-    assert!(cluster.actions(1, "accept_loss") > 0.0);
-}
-
-/// Overwrites these `files` of member 1 after [`lose_entries_and_volume`], and starts it with
-/// autopilot. Returns once the empty member 0 waits because of it.
-async fn damage_beside_empty_voter(dir: &TempDir, files: &[&str]) -> (TestCluster, Server) {
-    let mut cluster = lose_entries_and_volume(dir).await;
-    for file in files {
-        std::fs::write(cluster.member_file(1, file), [0xff; 1 << 16]).unwrap();
-    }
-
-    let damaged = cluster.launch(1).clone().with_flags(AUTOPILOT).spawn();
-    expect_log(cluster.server(0), "votes only for members that have them");
-    (cluster, damaged)
-}
-
-/// Checks that the lagging member 2 is elected only after `etcdctl cluster resume`.
-async fn assert_only_resume_elects(cluster: &mut TestCluster) {
-    cluster.spawn(2);
-    expect_log(cluster.server(0), "votes only for members that have them");
-    expect_log(cluster.server(0), "rejected MsgPreVote");
-    assert!(!cluster.server(2).log().contains("became leader"));
-
-    let resume = ["--endpoints", &cluster.url(0), "cluster", "resume", "--yes"];
-    let has_resumed = async || run(tool("etcdctl").args(resume)).status.success();
-    cluster.wait_until("the command succeeds", has_resumed).await;
-    assert!((44..60).contains(&count_keys(cluster, 2, "acknowledged-").await));
-    assert!(cluster.actions(0, "accept_loss") > 0.0);
-}
-
-/// That peer's database has never been flushed, so it has forgotten that it is a voter.
-#[tokio::test]
-async fn empty_voter_waits_beside_a_peer_that_has_lost_its_whole_wal() {
-    let dir = TempDir::for_cluster("empty-voter-no-wal");
-    let (mut cluster, _damaged) = damage_beside_empty_voter(&dir, &[FIRST_SEGMENT]).await;
-
-    assert_only_resume_elects(&mut cluster).await;
-}
-
-#[tokio::test]
-async fn empty_voter_remembers_a_peer_that_could_not_start() {
-    let dir = TempDir::for_cluster("empty-voter-repair");
-    let (mut cluster, damaged) = damage_beside_empty_voter(&dir, &[FIRST_SEGMENT, "snap/db"]).await;
-
-    damaged.kill();
-    let provenance = cluster.member_file(0, "provenance");
-    let is_saved =
-        async || std::fs::read_to_string(&provenance).unwrap().contains("damaged_voters");
-    cluster.wait_until("the wait is saved", is_saved).await;
-    cluster.kill(0);
-    cluster.spawn(0);
-
-    assert_only_resume_elects(&mut cluster).await;
-}
-
-#[tokio::test]
-async fn loss_that_no_running_member_could_prevent_is_reported() {
-    let dir = TempDir::for_cluster("reported-loss");
-    let mut cluster = lose_entries_and_volume(&dir).await;
-    cluster.start(2);
-    cluster.put_with_retry(2, "after-the-loss").await;
-
-    cluster.start(1);
-
-    let is_reported = async || cluster.actions(1, "accept_loss") == 1.0;
-    cluster.wait_until("the loss is reported", is_reported).await;
-    cluster.stop(1);
-    cluster.start(1);
-    assert!(!cluster.server(1).log().contains("no longer waiting"));
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ mod bootstrap_dns;
 mod catch_up;
 mod corruption;
 mod disasters;
+mod empty_voters;
 mod failover;
 mod learners;
 mod leases;

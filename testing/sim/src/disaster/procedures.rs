@@ -181,7 +181,7 @@ impl World {
     /// rollback has made it forget. That machine has the newer writes.
     fn has_rejoined_outsider(&self) -> bool {
         let members = || self.machines.iter().filter_map(Machine::process).map(|p| &p.member);
-        let mut waiting = members().filter(|member| member.wait() == Some(Wait::Entries));
+        let mut waiting = members().filter(|member| member.wait().is_some_and(|w| !w.is_fence()));
 
         waiting.any(|member| {
             let known = &member.provenance().members;

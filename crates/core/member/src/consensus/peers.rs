@@ -197,7 +197,8 @@ impl<T> Member<T> {
             return;
         }
 
-        if self.wait_state.is_empty_vote(context!(self), &message) {
+        self.wait_state.on_message(context!(self), &message);
+        if self.is_empty_vote(&message) {
             return;
         }
         if is_refusal(&message) {
@@ -225,7 +226,6 @@ impl<T> Member<T> {
 
         self.health.on_message(context!(self), &message);
         self.priority.on_message(&message);
-        self.wait_state.on_message(context!(self), &message);
 
         // Ignore errors such as stale terms or proposals without a leader, because raft tolerates
         // message loss.

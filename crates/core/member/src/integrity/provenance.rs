@@ -26,8 +26,8 @@ pub struct Provenance {
     pub history: History,
     pub evidence: Evidence,
     pub floor: Floor,
-    /// While this member is empty: the voters that it has seen too damaged to tell which entries
-    /// they have acknowledged.
+    /// Until this member is up to date with a leader: the voters that it has seen too damaged to
+    /// tell which entries they have acknowledged.
     pub damaged_voters: BTreeSet<MemberId>,
     pub fence: Fence,
     /// Whether every start since the lineage began had `--force-new-cluster`. If so, the flag was

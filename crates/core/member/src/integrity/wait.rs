@@ -3,6 +3,7 @@
 //! | [`Wait`] | Ends when |
 //! |---|---|
 //! | `Entries` | a voter with the entries answers, or all voters have answered |
+//! | `Damaged` | that peer, or enough of the empty voters, run with data again |
 //! | `Called` | the other leader is silent after a restart, or after only a few calls |
 //! | `Recovered` | that peer belongs to this cluster again |
 //!
@@ -31,6 +32,8 @@ const UNREACHABLE_FLOOR: LogPosition = LogPosition { term: Term(u64::MAX), index
 pub enum Wait {
     /// No running voter's log reaches this member's [`Floor`](crate::Floor).
     Entries,
+    /// This voter cannot tell its floor, and an election would depend on a voter without data.
+    Damaged(MemberId),
     /// See [`Fence::Called`].
     Called(MemberId),
     /// See [`Fence::Recovered`].
@@ -40,7 +43,7 @@ pub enum Wait {
 impl Wait {
     /// Returns whether the member must not serve its data either.
     pub fn is_fence(self) -> bool {
-        self != Wait::Entries
+        matches!(self, Wait::Called(_) | Wait::Recovered(_))
     }
 }
 
@@ -51,6 +54,12 @@ impl std::fmt::Display for Wait {
                 "this member lacks entries that may have been acknowledged, and votes only for \
                  members that have them; start those members, and check that this one's volume \
                  is mounted. If the entries are lost, run etcdctl cluster resume",
+            ),
+            Wait::Damaged(peer) => write!(
+                f,
+                "member {peer:x} is too damaged to tell which writes it has acknowledged, so the \
+                 votes of members without data do not count; start all members, and check that \
+                 their volumes are mounted. If their data is lost, run etcdctl cluster resume"
             ),
             Wait::Called(leader) => write!(
                 f,
@@ -75,14 +84,14 @@ impl std::fmt::Display for Wait {
 pub struct WaitState {
     /// The logs of the members that answered at the last review of the floor.
     logs: BTreeMap<MemberId, LogEnd>,
-    /// The log of each Go etcd peer that has recently asked for a vote, and when that expires. Such
-    /// a peer has no status.
-    candidates: BTreeMap<MemberId, (LogEnd, u64)>,
+    /// The log of each Go etcd peer that has recently taken part in an election, and when that
+    /// expires. Such a peer has no status, and counts as empty until it asks for a vote itself.
+    go_voters: BTreeMap<MemberId, (LogEnd, u64)>,
     /// The highest floor that a voter reported at the last review. It is never stored or passed on,
     /// so it lasts only while that voter runs and waits.
     peer_floor: LogPosition,
-    /// Whether an operator has given up on the [`Provenance::damaged_voters`].
-    is_damage_accepted: bool,
+    /// See [`MemberStatus::damage_accepted_in`].
+    pub(super) damage_accepted_in: Option<Term>,
     /// Number of messages from another cluster's leader since the start or the last lifted fence.
     calls: u64,
     /// Number of ticks since the last of those, or since the start.
@@ -92,41 +101,44 @@ pub struct WaitState {
 }
 
 impl WaitState {
-    /// Notes the end of the sender's log, if `message` is a vote request without a lineage.
+    /// Notes what `message` shows of its sender's log, if that voter has sent no lineage.
     pub(crate) fn on_message(&mut self, cx: Context, message: &Message) {
-        let is_vote_request =
-            matches!(message.kind, MessageType::MsgVote | MessageType::MsgPreVote);
-        if !is_vote_request || message.lineage != Lineage::UNKNOWN {
-            return;
-        }
+        let log = match message.kind {
+            MessageType::MsgVote | MessageType::MsgPreVote => {
+                let last = LogPosition { term: message.log_term, index: message.index };
+                LogEnd::of(last, Lineage::UNKNOWN)
+            }
+            MessageType::MsgVoteResp | MessageType::MsgPreVoteResp => {
+                if let Some((LogEnd::At(_), _)) = self.go_voters.get(&message.from) {
+                    return;
+                }
+                LogEnd::Empty
+            }
+            _ => return,
+        };
 
-        if cx.applied.conf_state().voters.contains(&message.from) {
-            let last = LogPosition { term: message.log_term, index: message.index };
+        let is_voter = cx.applied.conf_state().voters.contains(&message.from);
+        if is_voter && message.lineage == Lineage::UNKNOWN {
             let until_ms = cx.now_ms + VOTE_REQUEST_ELECTIONS * cx.config.election_timeout_ms();
-            self.candidates.insert(message.from, (LogEnd::of(last, Lineage::UNKNOWN), until_ms));
+            self.go_voters.insert(message.from, (log, until_ms));
         }
     }
 
-    /// Returns whether `message` is a vote that must not count: this member's log is below a
-    /// voter's floor, and the sender is not known to have any data. It may run Go etcd.
-    pub(crate) fn is_empty_vote(&self, cx: Context, message: &Message) -> bool {
-        matches!(message.kind, MessageType::MsgVoteResp | MessageType::MsgPreVoteResp)
-            && !message.reject
-            && cx.raft.last_position() < self.peer_floor
-            && !matches!(self.logs.get(&message.from), Some(LogEnd::At(_)))
+    fn has_data(&self, member: MemberId) -> bool {
+        matches!(self.logs.get(&member), Some(LogEnd::At(_)))
     }
 
-    /// Collects the logs of this member, of `peers` and of recent candidates.
+    /// Collects the logs of this member, of `peers` and of the Go etcd voters.
     fn collect_logs(&mut self, cx: Context, peers: &[&MemberStatus]) {
-        self.candidates.retain(|_, (_, until_ms)| *until_ms > cx.now_ms);
+        self.go_voters.retain(|_, (_, until_ms)| *until_ms > cx.now_ms);
 
         // No wait needs a learner's answer. Once it has shown its entries, they must not be given
         // up only because it restarts.
         self.logs.retain(|id, _| cx.applied.conf_state().learners.contains(id));
-        self.logs.extend(self.candidates.iter().map(|(id, (log, _))| (*id, *log)));
+        self.logs.extend(self.go_voters.iter().map(|(id, (log, _))| (*id, *log)));
 
         for peer in peers {
-            self.candidates.remove(&peer.id());
+            self.go_voters.remove(&peer.id());
             self.logs.insert(peer.id(), LogEnd::of(peer.last, peer.lineage()));
         }
         self.logs.insert(cx.member_id, LogEnd::At(cx.raft.last_position()));
@@ -137,6 +149,11 @@ impl WaitState {
         if failpoint::mutant!("emptyVoterIgnoresFloor") {
             self.peer_floor = LogPosition::default();
         }
+    }
+
+    /// Returns the latest term in any known log.
+    fn last_term(&self) -> Term {
+        self.best_log(&Vec::from_iter(self.logs.keys().copied())).term
     }
 
     /// Returns the best log among those `members` that have answered.
@@ -157,7 +174,9 @@ impl<T> Member<T> {
         match self.provenance().fence {
             Fence::Called(leader) => Some(Wait::Called(leader)),
             Fence::Recovered(peer) => Some(Wait::Recovered(peer)),
-            _ if self.is_leaderless() && lacks_entries() => Some(Wait::Entries),
+            _ if !self.is_leaderless() => None,
+            _ if let Some(peer) = self.blocking_damaged_voter() => Some(Wait::Damaged(peer)),
+            _ if lacks_entries() => Some(Wait::Entries),
             Fence::None | Fence::Overridden(_) => None,
         }
     }
@@ -167,27 +186,88 @@ impl<T> Member<T> {
     fn vote_floor(&self) -> LogPosition {
         let own = self.provenance().floor.position();
 
-        if self.awaits_damaged_voter() {
-            UNREACHABLE_FLOOR
-        } else if self.is_empty() {
-            own.max(self.wait_state.peer_floor)
+        if self.is_empty() { own.max(self.floor_of_empty_voters()) } else { own }
+    }
+
+    /// Returns the position that a log must reach to be elected with the help of an empty voter.
+    fn floor_of_empty_voters(&self) -> LogPosition {
+        let peer_floor = self.wait_state.peer_floor;
+
+        if self.damaged_voter().is_none() {
+            peer_floor
+        } else if self.has_witness_of_each_commit() {
+            peer_floor.max(self.best_voter_log())
         } else {
-            own
+            UNREACHABLE_FLOOR
         }
     }
 
-    fn awaits_damaged_voter(&self) -> bool {
-        let is_voter = |id| self.applied.conf_state().voters.contains(id);
-        self.is_empty() && self.provenance().damaged_voters.iter().any(is_voter)
+    /// Returns whether `message` is a vote that must not count: this member's log may be below a
+    /// voter's floor, and the sender is not known to have any data. That sender may run Go etcd, or
+    /// have no member list with which to ask for the floors itself.
+    pub(crate) fn is_empty_vote(&self, message: &Message) -> bool {
+        let is_vote =
+            matches!(message.kind, MessageType::MsgVoteResp | MessageType::MsgPreVoteResp);
+        if !is_vote || message.reject || self.wait_state.has_data(message.from) {
+            return false;
+        }
+
+        self.raft.last_position() < self.floor_of_empty_voters()
     }
 
-    /// Records the voters whose floors this member cannot learn, if it is empty. `peers` are those
-    /// `responses` that have its history.
+    fn damaged_voter(&self) -> Option<MemberId> {
+        let voters = &self.applied.conf_state().voters;
+        self.provenance().damaged_voters.iter().copied().find(|id| voters.contains(id))
+    }
+
+    /// Returns whether every quorum includes a voter that runs with its data.
+    fn has_witness_of_each_commit(&self) -> bool {
+        let is_witness = |id: &&MemberId| {
+            if **id == self.member_id {
+                return !self.is_empty();
+            }
+            self.wait_state.has_data(**id) && !self.provenance().damaged_voters.contains(id)
+        };
+
+        let voters = &self.applied.conf_state().voters;
+        voters.len() - voters.iter().filter(is_witness).count() <= voters.len() / 2
+    }
+
+    /// Returns a damaged voter because of which this member withholds or ignores a needed vote.
+    fn blocking_damaged_voter(&self) -> Option<MemberId> {
+        let peer = self.damaged_voter()?;
+
+        let is_voter = self.applied.conf_state().voters.contains(&self.member_id);
+        let is_concerned = self.is_empty() || (is_voter && self.is_quorum_running());
+        (is_concerned && !self.has_witness_of_each_commit()).then_some(peer)
+    }
+
+    fn is_quorum_running(&self) -> bool {
+        // A voter without a member list opens no stream, and so does not count as connected.
+        let is_running = |id: &&MemberId| {
+            **id == self.member_id
+                || context!(self).is_connected(**id, self.now_ms)
+                || self.wait_state.logs.contains_key(id)
+        };
+
+        let voters = &self.applied.conf_state().voters;
+        voters.iter().filter(is_running).count() > voters.len() / 2
+    }
+
+    /// Records the voters whose floors this member cannot learn, unless it is up to date with a
+    /// leader. `peers` are those `responses` that have its history.
     pub(crate) fn review_damaged_voters(
         &mut self,
         responses: &BTreeMap<MemberId, PeerStatus>,
         peers: &[&MemberStatus],
     ) {
+        // The first entry of a new leader ends what an operator has accepted, here or at a peer.
+        let logs = peers.iter().map(|peer| peer.last).chain([self.raft.last_position()]);
+        let last_term = logs.max().unwrap_or_default().term;
+        let accepted = peers.iter().map(|peer| peer.damage_accepted_in);
+        let accepted = accepted.fold(self.wait_state.damage_accepted_in, Option::max);
+        self.wait_state.damage_accepted_in = accepted.filter(|term| *term >= last_term);
+
         let is_damaged = |id: &MemberId| {
             let was_damaged = self.provenance().damaged_voters.contains(id);
             let Some(peer) = peers.iter().find(|peer| peer.id() == *id) else {
@@ -197,12 +277,18 @@ impl<T> Member<T> {
 
             // A peer's floor takes over from this wait, but only if the peer still knows that it is
             // a voter. Without a floor, it must have returned with data.
-            let has_floor = peer.provenance.floor.position().term > Term(1);
-            let has_log = LogEnd::of(peer.last, peer.lineage()) != LogEnd::Empty;
-            if has_floor { !peer.voters.contains(id) } else { was_damaged && !has_log }
+            let floor = peer.provenance.floor.position();
+            if floor.term > Term(1) {
+                !peer.voters.contains(id) && floor > self.raft.last_position()
+            } else {
+                was_damaged && LogEnd::of(peer.last, peer.lineage()) == LogEnd::Empty
+            }
         };
 
-        let is_relevant = self.is_empty() && !self.wait_state.is_damage_accepted;
+        let is_behind = peers.iter().any(|peer| peer.applied > self.raft.last_position());
+        let is_at_risk = self.is_empty() || is_behind || self.raft.leader() == MemberId::NONE;
+        let is_relevant = is_at_risk && self.wait_state.damage_accepted_in.is_none();
+
         let voters = self.applied.conf_state().voters.iter().copied();
         let damaged_voters = voters.filter(|id| is_relevant && is_damaged(id)).collect();
 
@@ -421,13 +507,9 @@ impl<T> Member<T> {
     pub(crate) fn resume(&mut self) -> Result<(), String> {
         let Some(wait) = self.wait() else { return Ok(()) };
 
-        let cx = context!(self);
-        let voters = cx.voters();
-        // Without a member list, it knows no log to which it could lower its floor.
-        if voters.is_empty() {
-            return Ok(());
-        }
-        if cx.count_connected(&voters, self.now_ms) <= voters.len() / 2 {
+        // Without a member list, it cannot tell which members run.
+        let has_members = !self.applied.conf_state().voters.is_empty();
+        if has_members && !self.is_quorum_running() {
             return Err(
                 "no quorum is running; start more members, or run etcdctl cluster recover".into()
             );
@@ -435,7 +517,7 @@ impl<T> Member<T> {
 
         let best_log = self.best_voter_log();
         let mut learners = self.applied.conf_state().learners.clone();
-        learners.retain(|id| cx.is_connected(*id, self.now_ms));
+        learners.retain(|id| context!(self).is_connected(*id, self.now_ms));
         let learner_log = self.wait_state.best_log(&learners);
         if learner_log.min(self.provenance().floor.position()) > best_log {
             return Err("a learner has entries that the voters lack; to keep them, run etcdctl \
@@ -447,8 +529,11 @@ impl<T> Member<T> {
             self.set_fence(Fence::Overridden(peer));
         }
 
-        let has_given_up = self.awaits_damaged_voter();
-        self.wait_state.is_damage_accepted |= has_given_up;
+        let has_given_up = self.damaged_voter().is_some();
+        if has_given_up {
+            self.wait_state.damage_accepted_in = Some(self.wait_state.last_term());
+        }
+
         let provenance = &mut self.provenance_state.provenance;
         provenance.damaged_voters.clear();
 

@@ -1,11 +1,12 @@
 //! Tests when a member withholds its vote, and what ends that.
 
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
-use api::{LogIndex, LogPosition, MemberId, Term};
+use api::{Lineage, LogIndex, LogPosition, MemberId, Term};
 use disk::{SimDisk, SimOptions};
 use driver::Driver;
+use member::repair::{Order, OrderKind};
 use member::status::{MemberStatus, PeerStatus};
-use member::{BootConfig, Input, Wait};
+use member::{BootConfig, InitialCluster, Input, Joined, Wait};
 
 const TICK_MS: u64 = 100;
 
@@ -36,9 +37,11 @@ fn peer(driver: &Driver, id: u64) -> MemberStatus {
     status
 }
 
+fn response(peer: &&MemberStatus) -> (MemberId, PeerStatus) {
+    (peer.id(), PeerStatus::Running(Box::new((*peer).clone())))
+}
+
 fn report(driver: &mut Driver, peers: &[&MemberStatus]) {
-    let response =
-        |peer: &&MemberStatus| (peer.id(), PeerStatus::Running(Box::new((*peer).clone())));
     driver.handle(Input::Statuses(peers.iter().map(response).collect()));
 }
 
@@ -80,6 +83,180 @@ fn empty_member_campaigns_only_after_it_has_asked_for_its_peers_floors() {
 
     report(&mut driver, &[]);
     assert!(has_campaigned(&mut driver));
+}
+
+/// Gives the member an entry from the leader of `term`, which then falls silent.
+fn append(driver: &mut Driver, term: u64) {
+    let last = driver.member.peer_status().last;
+    driver.handle(Input::raft(Message {
+        log_term: last.term,
+        index: last.index,
+        commit: last.index + 1,
+        entries: vec![Entry { term: Term(term), index: last.index + 1, ..Entry::default() }],
+        ..from_leader(MessageType::MsgApp, term)
+    }));
+    lasting_wait(driver);
+}
+
+fn boot_with_data(members: &[u64]) -> Driver {
+    let mut driver = boot(members);
+    report(&mut driver, &[]);
+    append(&mut driver, 2);
+    driver
+}
+
+fn resume(driver: &mut Driver) {
+    let order = Some(Order { member: driver.member.identity(), kind: OrderKind::Resume });
+    driver.handle(Input::Recovery { responder: driver::Caller::new("resume", 0), order });
+    driver.run();
+    driver.take_response("resume").unwrap().unwrap();
+}
+
+/// Reports that member 2 is being repaired, and that `peers` run.
+fn report_damage(driver: &mut Driver, peers: &[&MemberStatus]) {
+    let damaged = (MemberId(2), PeerStatus::Repairing { secret_hash: [0; 32] });
+    driver.handle(Input::Statuses(peers.iter().map(response).chain([damaged]).collect()));
+}
+
+/// Returns the status of member 3 after it has rejoined without its data.
+fn empty_peer(driver: &Driver) -> MemberStatus {
+    let mut status = MemberStatus::default();
+    status.provenance.identity = peer(driver, 3).provenance.identity;
+    status
+}
+
+/// Lets `voters` grant the member's next pre-vote, and returns whether that has made a quorum.
+fn wins_pre_vote(driver: &mut Driver, voters: &[u64]) -> bool {
+    let find = |driver: &Driver, kind| driver.messages.iter().find(|m| m.kind == kind).cloned();
+    driver.messages.clear();
+    lasting_wait(driver);
+
+    let request = find(driver, MessageType::MsgPreVote).expect("the member campaigns");
+    for voter in voters {
+        let vote = from_leader(MessageType::MsgPreVoteResp, request.term.0);
+        driver.handle(Input::raft(Message { from: MemberId(*voter), ..vote }));
+    }
+    driver.run();
+    find(driver, MessageType::MsgVote).is_some()
+}
+
+#[test]
+fn empty_vote_does_not_count_beside_a_damaged_voter_until_an_operator_resumes() {
+    let mut driver = boot_with_data(&[1, 2, 3]);
+    let empty = empty_peer(&driver);
+    report_damage(&mut driver, &[]);
+    assert_eq!(driver.member.wait(), None, "no quorum runs");
+
+    // The damaged member has exited.
+    report(&mut driver, &[&empty]);
+    assert!(!wins_pre_vote(&mut driver, &[3]));
+    assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
+
+    resume(&mut driver);
+    report_damage(&mut driver, &[&empty]);
+    assert!(wins_pre_vote(&mut driver, &[3]));
+}
+
+#[test]
+fn empty_member_waits_beside_a_damaged_voter_and_one_with_data() {
+    let mut driver = boot(&[1, 2, 3]);
+    let last = LogPosition { term: Term(2), index: LogIndex(4) };
+    let lagging = MemberStatus { last, ..peer(&driver, 3) };
+    report_damage(&mut driver, &[&lagging]);
+
+    assert_eq!(lasting_wait(&mut driver), Some(Wait::Damaged(MemberId(2))));
+}
+
+#[test]
+fn vote_of_a_member_with_data_counts_beside_a_damaged_voter() {
+    let mut driver = boot_with_data(&[1, 2, 3]);
+    let healthy = peer(&driver, 3);
+    report_damage(&mut driver, &[&healthy]);
+
+    assert_eq!(driver.member.wait(), None);
+    assert!(wins_pre_vote(&mut driver, &[3]));
+}
+
+#[test]
+fn vote_of_go_etcd_counts_beside_a_damaged_voter_once_it_has_shown_its_log() {
+    let mut driver = boot_with_data(&[1, 2, 3]);
+    report_damage(&mut driver, &[]);
+    assert!(!wins_pre_vote(&mut driver, &[3]));
+    report_damage(&mut driver, &[]);
+    assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
+
+    driver.handle(Input::raft(Message {
+        from: MemberId(3),
+        log_term: Term(2),
+        index: LogIndex(4),
+        lineage: Lineage::UNKNOWN,
+        ..from_leader(MessageType::MsgPreVote, 3)
+    }));
+    report_damage(&mut driver, &[]);
+    assert!(wins_pre_vote(&mut driver, &[3]));
+}
+
+#[test]
+fn empty_vote_counts_if_every_quorum_includes_a_voter_with_data() {
+    let mut driver = boot_with_data(&[1, 2, 3, 4]);
+    let empty = empty_peer(&driver);
+    let healthy = peer(&driver, 4);
+    report_damage(&mut driver, &[&empty, &healthy]);
+
+    assert_eq!(driver.member.wait(), None);
+    assert!(wins_pre_vote(&mut driver, &[3, 4]));
+}
+
+#[test]
+fn empty_vote_does_not_count_if_an_absent_voter_may_have_the_last_writes() {
+    let mut driver = boot_with_data(&[1, 2, 3, 4, 5]);
+    let empty = empty_peer(&driver);
+    let healthy = peer(&driver, 4);
+    report_damage(&mut driver, &[&empty, &healthy]);
+
+    assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
+    assert!(!wins_pre_vote(&mut driver, &[3, 4]));
+}
+
+#[test]
+fn lagging_follower_remembers_a_damaged_voter() {
+    let mut driver = boot_with_data(&[1, 2, 3]);
+    let heartbeat = Message { from: MemberId(3), ..from_leader(MessageType::MsgHeartbeat, 3) };
+    driver.handle(Input::raft(heartbeat));
+    let mut leader = peer(&driver, 3);
+    report_damage(&mut driver, &[&leader]);
+    assert!(driver.member.provenance().damaged_voters.is_empty());
+
+    leader.last.index += 100;
+    leader.applied = leader.last;
+    report_damage(&mut driver, &[&leader]);
+    assert_eq!(driver.member.provenance().damaged_voters, [MemberId(2)].into());
+}
+
+#[test]
+fn resume_at_a_peer_applies_only_until_the_next_leader() {
+    let mut driver = boot_with_data(&[1, 2, 3]);
+    let resumed = MemberStatus { damage_accepted_in: Some(Term(2)), ..empty_peer(&driver) };
+    report_damage(&mut driver, &[&resumed]);
+    assert_eq!(driver.member.wait(), None);
+
+    append(&mut driver, 3);
+    report_damage(&mut driver, &[&resumed]);
+    assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
+}
+
+#[test]
+fn resume_ends_the_wait_of_a_member_that_has_no_member_list() {
+    let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
+    let initial = Ok(InitialCluster { members: Vec::new(), ..driver::initial_cluster(&[1, 2]) });
+    let vote_floor = LogPosition { term: Term(2), index: LogIndex(9) };
+    let joined = Joined { vote_floor, ..Joined::default() };
+    let config = BootConfig { initial, joined, ..driver::boot_config(disk.shared()) };
+    let mut driver = Driver::boot(config).unwrap();
+    assert_eq!(lasting_wait(&mut driver), Some(Wait::Entries));
+
+    resume(&mut driver);
+    assert_eq!(driver.member.wait(), None);
 }
 
 #[test]

@@ -210,7 +210,7 @@ impl MetricsRecorder {
         metrics::SCRUBS.set(counters.scrubs);
         metrics::STATE_DISPUTED.set(stats.is_disputed.into());
         metrics::STATE_CONFIRMED.set(stats.confirmed_index.0.cast_signed());
-        metrics::WAITING_FOR_ENTRIES.set((stats.wait == Some(member::Wait::Entries)).into());
+        metrics::WAITING_FOR_ENTRIES.set(stats.wait.is_some_and(|wait| !wait.is_fence()).into());
         metrics::FENCED.set(stats.wait.is_some_and(member::Wait::is_fence).into());
         metrics::FOREIGN_PEERS.set(stats.foreign_peers as i64);
         metrics::PEER_PORT_EXPOSED.set(stats.is_peer_port_exposed.into());

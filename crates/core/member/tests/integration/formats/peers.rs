@@ -30,6 +30,7 @@ fn running() -> PeerStatus {
         is_replica: true,
         installed_index: LogIndex(6),
         configured_cluster: None,
+        damage_accepted_in: None,
         confirmed: LogIndex(0),
     }))
 }
