@@ -1,10 +1,10 @@
 //! Tests the error reported when a misbehaving listener prevents a connection.
 
-use crate::support::stop_clock;
+use crate::support::{TIMEOUT, stop_clock};
 use api::pb::etcdserverpb as pb;
 use oxetcd_client::{Attempt, Client, Config, Method, Observer};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
 /// The listener closes the first connection before the handshake and never responds on later ones.
@@ -21,7 +21,8 @@ async fn deadline_during_dial_reports_previous_dial_error() {
     let server = tokio::spawn(async move {
         let first = listener.accept().await.expect("accept first connection");
         drop(first);
-        while failures.list().is_empty() {
+        let started = Instant::now();
+        while failures.list().is_empty() && started.elapsed() < TIMEOUT {
             tokio::task::yield_now().await;
         }
         tokio::time::resume();

@@ -147,6 +147,13 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
     let recovery = Recovery { skips_go_members: true, ..Recovery::new(&ctl) };
 
     let respondents = recovery.assess_all()?;
+    if respondents.iter().all(|member| member.assessment.members.is_empty()) {
+        return Err(Exit::error(
+            "no member that responds has received the member list; add the client URL of a member \
+             that has data to --endpoints",
+        ));
+    }
+
     let (waiting, others): (Vec<_>, Vec<_>) =
         respondents.iter().partition(|member| !member.assessment.wait.is_empty());
     let Some(first) = waiting.first() else {
@@ -434,6 +441,9 @@ impl Recovery<'_> {
         let endpoints = self.ctl.client.endpoints();
         let mut respondents = Vec::new();
         let error = self.assess_each(endpoints, &mut respondents)?;
+
+        // A member that has joined but has not heard from a leader knows nothing of its cluster.
+        respondents.sort_by_key(|respondent| respondent.assessment.members.is_empty());
         let Some(first) = respondents.first() else {
             return Err(rpc_error(error.unwrap_or(Error::TIMED_OUT)));
         };

@@ -233,7 +233,7 @@ table! {
         "The number of peers that have this cluster's IDs but a different history.";
     WAITING_FOR_ENTRIES: IntGauge = gauge(),
         "oxetcd_waiting_for_entries",
-        "1 if this member withholds its vote, because the running voters may lack acknowledged entries.";
+        "1 if this member holds up an election, because the running voters may lack acknowledged entries.";
     FENCED: IntGauge = gauge(),
         "oxetcd_fenced",
         "1 if this member has stopped serving, because another cluster has taken the place of its own.";

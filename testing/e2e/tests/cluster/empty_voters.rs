@@ -135,6 +135,8 @@ async fn assert_vote_of_rejoined_member_is_ignored(dir: &TempDir, binary: PathBu
     let is_reported = async || cluster.metric(2, "oxetcd_waiting_for_entries") == 1.0;
     cluster.wait_until("the metric shows the wait", is_reported).await;
 
+    let at_empty_member = ["--endpoints", &cluster.url(0), "cluster", "resume", "--yes"];
+    assert!(!run(tool("etcdctl").args(at_empty_member)).status.success());
     resume(&cluster, 2).await;
 }
 

@@ -6,7 +6,7 @@
 
 use crate::repair::successors;
 use crate::{Dispute, Evidence, History, Provenance, Relation};
-use api::{ClusterId, Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
+use api::{ClusterId, Identity, Lineage, LogIndex, LogPosition, MemberId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
@@ -69,10 +69,10 @@ pub struct MemberStatus {
     /// After a restore, it differs from the cluster's ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub configured_cluster: Option<ClusterId>,
-    /// If an operator has given up the entries of the [`Provenance::damaged_voters`]: the latest
-    /// term in any log at that time. It no longer applies once a log has a later one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub damage_accepted_in: Option<Term>,
+    /// Whether an operator has just told this member to give up the entries of the
+    /// [`Provenance::damaged_voters`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_just_accepted_damage: bool,
     /// The highest index at which a quorum of several voters had this member's state while nothing
     /// was disputed. It is not sent to peers.
     #[serde(skip)]

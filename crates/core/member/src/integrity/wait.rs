@@ -14,7 +14,7 @@ use super::lineage::is_from_leader;
 use crate::context::{Context, context};
 use crate::status::{MemberStatus, PeerStatus};
 use crate::{Action, Fence, LogEnd, Member, Provenance};
-use api::raft::{Message, MessageType};
+use api::raft::{Entry, EntryKind, Message, MessageType};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use std::collections::BTreeMap;
 
@@ -24,6 +24,9 @@ const VOTE_REQUEST_ELECTIONS: u64 = 3;
 /// Number of election timeouts for which a fenced member listens for the other leader after a
 /// start. It allows for one election in that leader's cluster.
 const LISTEN_ELECTIONS: u64 = 3;
+/// Number of election timeouts for which peers can learn of an operator's `resume`. It allows for
+/// slow status fetches, but keeps the decision from reaching a later incident.
+const SHARE_ELECTIONS: u64 = 10;
 /// A vote floor that no log reaches.
 const UNREACHABLE_FLOOR: LogPosition = LogPosition { term: Term(u64::MAX), index: LogIndex::MAX };
 
@@ -90,8 +93,13 @@ pub struct WaitState {
     /// The highest floor that a voter reported at the last review. It is never stored or passed on,
     /// so it lasts only while that voter runs and waits.
     peer_floor: LogPosition,
-    /// See [`MemberStatus::damage_accepted_in`].
-    pub(super) damage_accepted_in: Option<Term>,
+    /// The commit index in the last append from a leader. A heartbeat's is capped at this log's end.
+    leader_commit: LogIndex,
+    /// Whether an operator has given up on the [`Provenance::damaged_voters`], here or at a peer.
+    /// This lasts until the member is up to date with a leader.
+    is_damage_accepted: bool,
+    /// The time until which this member tells its peers that an operator has done so here.
+    pub(super) shares_acceptance_until_ms: u64,
     /// Number of messages from another cluster's leader since the start or the last lifted fence.
     calls: u64,
     /// Number of ticks since the last of those, or since the start.
@@ -101,9 +109,13 @@ pub struct WaitState {
 }
 
 impl WaitState {
-    /// Notes what `message` shows of its sender's log, if that voter has sent no lineage.
+    /// Notes what `message` shows of the log of a leader, or of a voter that has sent no lineage.
     pub(crate) fn on_message(&mut self, cx: Context, message: &Message) {
         let log = match message.kind {
+            MessageType::MsgApp => {
+                self.leader_commit = message.commit;
+                return;
+            }
             MessageType::MsgVote | MessageType::MsgPreVote => {
                 let last = LogPosition { term: message.log_term, index: message.index };
                 LogEnd::of(last, Lineage::UNKNOWN)
@@ -149,11 +161,6 @@ impl WaitState {
         if failpoint::mutant!("emptyVoterIgnoresFloor") {
             self.peer_floor = LogPosition::default();
         }
-    }
-
-    /// Returns the latest term in any known log.
-    fn last_term(&self) -> Term {
-        self.best_log(&Vec::from_iter(self.logs.keys().copied())).term
     }
 
     /// Returns the best log among those `members` that have answered.
@@ -230,15 +237,25 @@ impl<T> Member<T> {
         };
 
         let voters = &self.applied.conf_state().voters;
-        voters.len() - voters.iter().filter(is_witness).count() <= voters.len() / 2
+        let others = voters.len() - voters.iter().filter(is_witness).count();
+
+        // After a membership change, other quorums may have committed entries.
+        let is_change = |entry: &Entry| entry.kind != EntryKind::Normal;
+        others <= voters.len() / 2
+            && !self.raft.entries_after(self.applied.index()).iter().any(is_change)
     }
 
     /// Returns a damaged voter because of which this member withholds or ignores a needed vote.
     fn blocking_damaged_voter(&self) -> Option<MemberId> {
         let peer = self.damaged_voter()?;
 
-        let is_voter = self.applied.conf_state().voters.contains(&self.member_id);
-        let is_concerned = self.is_empty() || (is_voter && self.is_quorum_running());
+        // A Go etcd voter needs some time to show that it has data.
+        let grace_ms = VOTE_REQUEST_ELECTIONS * self.config.election_timeout_ms();
+        let is_stuck = self.applied.conf_state().voters.contains(&self.member_id)
+            && self.leadership.leaderless_ms(self.now_ms) >= grace_ms
+            && self.is_quorum_running();
+
+        let is_concerned = self.is_empty() || is_stuck;
         (is_concerned && !self.has_witness_of_each_commit()).then_some(peer)
     }
 
@@ -261,12 +278,15 @@ impl<T> Member<T> {
         responses: &BTreeMap<MemberId, PeerStatus>,
         peers: &[&MemberStatus],
     ) {
-        // The first entry of a new leader ends what an operator has accepted, here or at a peer.
-        let logs = peers.iter().map(|peer| peer.last).chain([self.raft.last_position()]);
-        let last_term = logs.max().unwrap_or_default().term;
-        let accepted = peers.iter().map(|peer| peer.damage_accepted_in);
-        let accepted = accepted.fold(self.wait_state.damage_accepted_in, Option::max);
-        self.wait_state.damage_accepted_in = accepted.filter(|term| *term >= last_term);
+        // A leader that is sending a database snapshot sends no appends.
+        let commit = self.raft.basic_status().hard_state.commit;
+        let is_behind = self.wait_state.leader_commit > commit
+            || peers.iter().any(|peer| peer.applied > self.raft.last_position());
+        let is_at_risk = self.is_empty() || is_behind || self.raft.leader() == MemberId::NONE;
+
+        let is_accepted = self.wait_state.is_damage_accepted
+            || peers.iter().any(|peer| peer.has_just_accepted_damage);
+        self.wait_state.is_damage_accepted = is_at_risk && is_accepted;
 
         let is_damaged = |id: &MemberId| {
             let was_damaged = self.provenance().damaged_voters.contains(id);
@@ -285,10 +305,7 @@ impl<T> Member<T> {
             }
         };
 
-        let is_behind = peers.iter().any(|peer| peer.applied > self.raft.last_position());
-        let is_at_risk = self.is_empty() || is_behind || self.raft.leader() == MemberId::NONE;
-        let is_relevant = is_at_risk && self.wait_state.damage_accepted_in.is_none();
-
+        let is_relevant = is_at_risk && !is_accepted;
         let voters = self.applied.conf_state().voters.iter().copied();
         let damaged_voters = voters.filter(|id| is_relevant && is_damaged(id)).collect();
 
@@ -531,7 +548,9 @@ impl<T> Member<T> {
 
         let has_given_up = self.damaged_voter().is_some();
         if has_given_up {
-            self.wait_state.damage_accepted_in = Some(self.wait_state.last_term());
+            let share_ms = SHARE_ELECTIONS * self.config.election_timeout_ms();
+            self.wait_state.is_damage_accepted = true;
+            self.wait_state.shares_acceptance_until_ms = self.now_ms + share_ms;
         }
 
         let provenance = &mut self.provenance_state.provenance;

@@ -153,8 +153,10 @@ fn empty_vote_does_not_count_beside_a_damaged_voter_until_an_operator_resumes() 
     assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
 
     resume(&mut driver);
+    assert!(driver.member.peer_status().has_just_accepted_damage);
     report_damage(&mut driver, &[&empty]);
     assert!(wins_pre_vote(&mut driver, &[3]));
+    assert!(!driver.member.peer_status().has_just_accepted_damage);
 }
 
 #[test]
@@ -205,6 +207,18 @@ fn empty_vote_counts_if_every_quorum_includes_a_voter_with_data() {
 
     assert_eq!(driver.member.wait(), None);
     assert!(wins_pre_vote(&mut driver, &[3, 4]));
+
+    // The others may have committed a change that gives them a quorum of their own.
+    let kind = ConfChangeKind::RemoveNode;
+    let remove = ConfChange { id: 1, kind, node_id: MemberId(4), context: Default::default() };
+    let entry = Entry { term: Term(9), index: LogIndex(6), ..Entry::default() };
+    driver.handle(Input::raft(Message {
+        log_term: Term(2),
+        index: LogIndex(5),
+        entries: vec![Entry { kind: EntryKind::ConfChange, data: remove.encode().into(), ..entry }],
+        ..from_leader(MessageType::MsgApp, 9)
+    }));
+    assert!(!wins_pre_vote(&mut driver, &[3, 4]));
 }
 
 #[test]
@@ -234,14 +248,36 @@ fn lagging_follower_remembers_a_damaged_voter() {
 }
 
 #[test]
+fn lagging_follower_of_go_etcd_remembers_a_damaged_voter() {
+    let mut driver = boot_with_data(&[1, 2, 3]);
+    driver.handle(Input::raft(Message {
+        from: MemberId(3),
+        log_term: Term(2),
+        index: LogIndex(100),
+        commit: LogIndex(100),
+        ..from_leader(MessageType::MsgApp, 2)
+    }));
+
+    report_damage(&mut driver, &[]);
+    report(&mut driver, &[]);
+    assert_eq!(driver.member.provenance().damaged_voters, [MemberId(2)].into());
+}
+
+#[test]
 fn resume_at_a_peer_applies_only_until_the_next_leader() {
     let mut driver = boot_with_data(&[1, 2, 3]);
-    let resumed = MemberStatus { damage_accepted_in: Some(Term(2)), ..empty_peer(&driver) };
+    let empty = empty_peer(&driver);
+    let resumed = MemberStatus { has_just_accepted_damage: true, ..empty.clone() };
     report_damage(&mut driver, &[&resumed]);
+    report_damage(&mut driver, &[&empty]);
     assert_eq!(driver.member.wait(), None);
+    assert!(!driver.member.peer_status().has_just_accepted_damage, "it is not passed on");
 
-    append(&mut driver, 3);
-    report_damage(&mut driver, &[&resumed]);
+    driver.handle(Input::raft(from_leader(MessageType::MsgHeartbeat, 3)));
+    report(&mut driver, &[]);
+    lasting_wait(&mut driver);
+
+    report_damage(&mut driver, &[&empty]);
     assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
 }
 

@@ -56,7 +56,7 @@ fn incomplete_large_post_is_progress() {
 }
 
 #[test]
-fn heartbeat_response_overtakes_large_proposals() {
+fn heartbeat_response_is_not_queued_behind_large_proposals() {
     // Together, the proposals are much larger than a socket's buffers.
     const PROPOSALS: u64 = 16;
     const PROPOSAL_BYTES: usize = 4 << 20;

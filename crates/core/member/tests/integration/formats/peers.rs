@@ -30,7 +30,7 @@ fn running() -> PeerStatus {
         is_replica: true,
         installed_index: LogIndex(6),
         configured_cluster: None,
-        damage_accepted_in: None,
+        has_just_accepted_damage: false,
         confirmed: LogIndex(0),
     }))
 }
