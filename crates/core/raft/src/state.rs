@@ -156,9 +156,11 @@ impl Raft {
     /// to be stored, and have a log that reaches its vote floor.
     pub fn promotable(&self) -> bool {
         let is_voter = self.tracker.progress.get(&self.id).is_some_and(|p| !p.is_learner);
-        let last = LogPosition { term: self.log.last_term(), index: self.log.last_index() };
+        is_voter && self.log.unstable.snapshot().is_none() && self.reaches_vote_floor()
+    }
 
-        is_voter && self.log.unstable.snapshot().is_none() && last >= self.vote_floor
+    pub fn reaches_vote_floor(&self) -> bool {
+        LogPosition { term: self.log.last_term(), index: self.log.last_index() } >= self.vote_floor
     }
 
     /// Queues a message. Votes and acknowledgments are held until the pending append is durable.

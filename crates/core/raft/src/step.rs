@@ -185,6 +185,7 @@ impl Raft {
     fn handle_lower_term(&mut self, m: &Message) {
         use MessageType as T;
         let may_be_unable_to_rejoin = self.config.check_quorum || self.config.pre_vote;
+        let is_pre_vote = m.kind == T::MsgPreVote;
 
         match m.kind {
             // This node's term is ahead of the leader's. It may be unable to rejoin by campaigning,
@@ -195,8 +196,9 @@ impl Raft {
             }
 
             // Reject explicitly so that the pre-candidate learns the current term. This matters,
-            // for example, just after PreVote was enabled in a cluster.
-            T::MsgPreVote => {
+            // for example, just after PreVote was enabled in a cluster. A candidate normally learns
+            // it from this node's own campaign, which a vote floor prevents.
+            T::MsgPreVote | T::MsgVote if is_pre_vote || !self.reaches_vote_floor() => {
                 emit!(
                     self.logs,
                     Info,
@@ -209,7 +211,7 @@ impl Raft {
                     self.term
                 );
                 self.send(Message {
-                    kind: T::MsgPreVoteResp,
+                    kind: if is_pre_vote { T::MsgPreVoteResp } else { T::MsgVoteResp },
                     to: m.from,
                     term: self.term,
                     reject: true,

@@ -295,6 +295,20 @@ fn resume_ends_the_wait_of_a_member_that_has_no_member_list() {
     assert_eq!(driver.member.wait(), None);
 }
 
+/// Without pre-vote, the candidate would otherwise gain only one term per election timeout.
+#[test]
+fn member_that_may_not_campaign_tells_its_term_to_an_outdated_candidate() {
+    let mut driver = boot(&[1, 2, 3]);
+    append(&mut driver, 50);
+    driver.messages.clear();
+
+    driver.handle(Input::raft(from_leader(MessageType::MsgVote, 4)));
+    driver.run();
+
+    let response = driver.messages.iter().find(|m| m.kind == MessageType::MsgVoteResp);
+    assert_eq!(response.map(|m| (m.term, m.reject)), Some((Term(50), true)));
+}
+
 #[test]
 fn only_a_leader_that_keeps_calling_fences_a_single_member_for_good() {
     let mut driver = boot(&[1]);
