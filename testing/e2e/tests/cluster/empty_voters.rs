@@ -6,7 +6,7 @@ use super::disasters::{
 };
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
-use oxetcd_e2e::process::{Server, run};
+use oxetcd_e2e::process::{Server, run, text};
 use oxetcd_e2e::temp::TempDir;
 use std::path::PathBuf;
 
@@ -126,6 +126,7 @@ async fn assert_vote_of_rejoined_member_is_ignored(dir: &TempDir, binary: PathBu
     restart_after_seeing_damage(&mut cluster, 2, damaged).await;
     expect_log(cluster.server(2), "is starting a new election");
 
+    let is_oxetcd = binary == oxetcd_binary();
     cluster.launch(0).binary = binary;
     cluster.launch(0).flags.push("--initial-cluster-state=existing".into());
     cluster.spawn(0);
@@ -137,6 +138,12 @@ async fn assert_vote_of_rejoined_member_is_ignored(dir: &TempDir, binary: PathBu
 
     let at_empty_member = ["--endpoints", &cluster.url(0), "cluster", "resume", "--yes"];
     assert!(!run(tool("etcdctl").args(at_empty_member)).status.success());
+    let doctor = ["--endpoints", &cluster.url(0), "check", "doctor"];
+    let is_diagnosed =
+        async || text(&run(tool("etcdctl").args(doctor)).stdout).contains("have no data");
+    if is_oxetcd {
+        cluster.wait_until("the doctor finds the member empty", is_diagnosed).await;
+    }
     resume(&cluster, 2).await;
 }
 

@@ -319,6 +319,9 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             "no endpoint returned the member list, so quorum and cluster size were not checked";
         let remedy = if diagnostics.members.iter().any(|member| member.is_namespaced) {
             "pass the members' client URLs in --endpoints, instead of a proxy with a namespace"
+        } else if states(diagnostics).all(|(_, state)| state.index == 0) {
+            "the members that responded have no data; check that their volumes are mounted, and \
+             add another member's client URL to --endpoints"
         } else {
             "run the check again, with a longer --command-timeout"
         };
