@@ -147,16 +147,15 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
     let recovery = Recovery { skips_go_members: true, ..Recovery::new(&ctl) };
 
     let respondents = recovery.assess_all()?;
-    if respondents.iter().all(|member| member.assessment.members.is_empty()) {
-        return Err(Exit::error(
-            "no member that responds has received the member list; add the client URL of a member \
-             that has data to --endpoints",
-        ));
-    }
-
     let (waiting, others): (Vec<_>, Vec<_>) =
         respondents.iter().partition(|member| !member.assessment.wait.is_empty());
     let Some(first) = waiting.first() else {
+        if respondents.iter().all(|member| member.assessment.members.is_empty()) {
+            return Err(Exit::error(
+                "no member that responds has received the member list; add the client URL of a \
+                 member that has data to --endpoints",
+            ));
+        }
         return Err(Exit::error(
             "no member that responds withholds its vote, so there is nothing to resume; if one has \
              never had a leader, its peers do not know its client URL, so add that to --endpoints",

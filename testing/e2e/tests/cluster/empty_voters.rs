@@ -136,13 +136,18 @@ async fn assert_vote_of_rejoined_member_is_ignored(dir: &TempDir, binary: PathBu
     let is_reported = async || cluster.metric(2, "oxetcd_waiting_for_entries") == 1.0;
     cluster.wait_until("the metric shows the wait", is_reported).await;
 
-    let at_empty_member = ["--endpoints", &cluster.url(0), "cluster", "resume", "--yes"];
-    assert!(!run(tool("etcdctl").args(at_empty_member)).status.success());
-    let doctor = ["--endpoints", &cluster.url(0), "check", "doctor"];
-    let is_diagnosed =
-        async || text(&run(tool("etcdctl").args(doctor)).stdout).contains("have no data");
     if is_oxetcd {
-        cluster.wait_until("the doctor finds the member empty", is_diagnosed).await;
+        for (command, advice) in [
+            (["cluster", "resume"], "has received the member list"),
+            (["check", "doctor"], "have no data"),
+        ] {
+            let is_advised = async || {
+                let output =
+                    run(tool("etcdctl").args(["--endpoints", &cluster.url(0)]).args(command));
+                text(&[output.stdout, output.stderr].concat()).contains(advice)
+            };
+            cluster.wait_until(advice, is_advised).await;
+        }
     }
     resume(&cluster, 2).await;
 }

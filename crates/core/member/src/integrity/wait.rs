@@ -93,8 +93,11 @@ pub struct WaitState {
     /// The highest floor that a voter reported at the last review. It is never stored or passed on,
     /// so it lasts only while that voter runs and waits.
     peer_floor: LogPosition,
-    /// The commit index in the last append from a leader. A heartbeat's is capped at this log's end.
-    leader_commit: LogIndex,
+    /// The term and the commit index of the last append since this member has had a leader.
+    last_append: Option<(Term, LogIndex)>,
+    /// The best log that a candidate has shown, and the time from which a worse one replaces it.
+    /// Only a member without a member list uses it.
+    best_candidate: Option<(LogPosition, u64)>,
     /// Whether an operator has given up on the [`Provenance::damaged_voters`], here or at a peer.
     /// This lasts until the member is up to date with a leader.
     is_damage_accepted: bool,
@@ -109,15 +112,19 @@ pub struct WaitState {
 }
 
 impl WaitState {
-    /// Notes what `message` shows of the log of a leader, or of a voter that has sent no lineage.
+    /// Notes what `message` shows of its sender's log.
     pub(crate) fn on_message(&mut self, cx: Context, message: &Message) {
+        let until_ms = cx.now_ms + VOTE_REQUEST_ELECTIONS * cx.config.election_timeout_ms();
         let log = match message.kind {
             MessageType::MsgApp => {
-                self.leader_commit = message.commit;
+                self.last_append = self.last_append.max(Some((message.term, message.commit)));
                 return;
             }
             MessageType::MsgVote | MessageType::MsgPreVote => {
                 let last = LogPosition { term: message.log_term, index: message.index };
+                if self.best_candidate.is_none_or(|(best, ms)| last >= best || cx.now_ms >= ms) {
+                    self.best_candidate = Some((last, until_ms));
+                }
                 LogEnd::of(last, Lineage::UNKNOWN)
             }
             MessageType::MsgVoteResp | MessageType::MsgPreVoteResp => {
@@ -131,7 +138,6 @@ impl WaitState {
 
         let is_voter = cx.applied.conf_state().voters.contains(&message.from);
         if is_voter && message.lineage == Lineage::UNKNOWN {
-            let until_ms = cx.now_ms + VOTE_REQUEST_ELECTIONS * cx.config.election_timeout_ms();
             self.go_voters.insert(message.from, (log, until_ms));
         }
     }
@@ -278,12 +284,11 @@ impl<T> Member<T> {
         responses: &BTreeMap<MemberId, PeerStatus>,
         peers: &[&MemberStatus],
     ) {
-        // A leader that is sending a database snapshot sends no appends.
-        let commit = self.raft.basic_status().hard_state.commit;
-        let is_behind = self.wait_state.leader_commit > commit
-            || peers.iter().any(|peer| peer.applied > self.raft.last_position());
-        let is_at_risk = self.is_empty() || is_behind || self.raft.leader() == MemberId::NONE;
+        if self.raft.leader() == MemberId::NONE {
+            self.wait_state.last_append = None;
+        }
 
+        let is_at_risk = !self.is_up_to_date();
         let is_accepted = self.wait_state.is_damage_accepted
             || peers.iter().any(|peer| peer.has_just_accepted_damage);
         self.wait_state.is_damage_accepted = is_at_risk && is_accepted;
@@ -315,6 +320,15 @@ impl<T> Member<T> {
         }
     }
 
+    /// Returns whether this member leads, or has all that its leader is known to have committed.
+    /// Heartbeats do not show that, because a follower gets them while it awaits a snapshot too.
+    fn is_up_to_date(&self) -> bool {
+        let state = self.raft.basic_status().hard_state;
+        let is_reached = |(term, commit)| term == state.term && commit <= state.commit;
+
+        self.leader_term.is_some() || self.wait_state.last_append.is_some_and(is_reached)
+    }
+
     fn is_empty(&self) -> bool {
         LogEnd::of(self.raft.last_position(), self.provenance().history.lineage) == LogEnd::Empty
     }
@@ -325,6 +339,9 @@ impl<T> Member<T> {
 
     fn best_voter_log(&self) -> LogPosition {
         let voters = &self.applied.conf_state().voters;
+        if voters.is_empty() {
+            return self.wait_state.best_candidate.map(|(log, _)| log).unwrap_or_default();
+        }
         self.wait_state.best_log(voters).max(self.raft.last_position())
     }
 
@@ -517,6 +534,21 @@ impl<T> Member<T> {
 
     // ---- The operator ----
 
+    /// Returns the log with which the cluster would go on, or why it cannot.
+    fn best_running_log(&self) -> Result<LogPosition, &'static str> {
+        let has_members = !self.applied.conf_state().voters.is_empty();
+        if has_members && !self.is_quorum_running() {
+            return Err("no quorum is running; start more members, or run etcdctl cluster recover");
+        }
+        if !has_members && self.wait_state.best_candidate.is_none() {
+            return Err(
+                "it has no data, and no member has asked for its vote; start more members, \
+                        and try again if they elect no leader",
+            );
+        }
+        Ok(self.best_voter_log())
+    }
+
     /// Ends the wait, if there is one, for `etcdctl cluster resume`.
     ///
     /// # Errors
@@ -524,15 +556,7 @@ impl<T> Member<T> {
     pub(crate) fn resume(&mut self) -> Result<(), String> {
         let Some(wait) = self.wait() else { return Ok(()) };
 
-        // Without a member list, it cannot tell which members run.
-        let has_members = !self.applied.conf_state().voters.is_empty();
-        if has_members && !self.is_quorum_running() {
-            return Err(
-                "no quorum is running; start more members, or run etcdctl cluster recover".into()
-            );
-        }
-
-        let best_log = self.best_voter_log();
+        let best_log = self.best_running_log()?;
         let mut learners = self.applied.conf_state().learners.clone();
         learners.retain(|id| context!(self).is_connected(*id, self.now_ms));
         let learner_log = self.wait_state.best_log(&learners);

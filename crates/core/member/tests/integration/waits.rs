@@ -105,11 +105,12 @@ fn boot_with_data(members: &[u64]) -> Driver {
     driver
 }
 
-fn resume(driver: &mut Driver) {
+/// Runs `etcdctl cluster resume`, and returns whether it has succeeded.
+fn resume(driver: &mut Driver) -> bool {
     let order = Some(Order { member: driver.member.identity(), kind: OrderKind::Resume });
     driver.handle(Input::Recovery { responder: driver::Caller::new("resume", 0), order });
     driver.run();
-    driver.take_response("resume").unwrap().unwrap();
+    driver.take_response("resume").unwrap().is_ok()
 }
 
 /// Reports that member 2 is being repaired, and that `peers` run.
@@ -152,7 +153,7 @@ fn empty_vote_does_not_count_beside_a_damaged_voter_until_an_operator_resumes() 
     assert!(!wins_pre_vote(&mut driver, &[3]));
     assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
 
-    resume(&mut driver);
+    assert!(resume(&mut driver));
     assert!(driver.member.peer_status().has_just_accepted_damage);
     report_damage(&mut driver, &[&empty]);
     assert!(wins_pre_vote(&mut driver, &[3]));
@@ -233,34 +234,33 @@ fn empty_vote_does_not_count_if_an_absent_voter_may_have_the_last_writes() {
 }
 
 #[test]
-fn lagging_follower_remembers_a_damaged_voter() {
+fn follower_remembers_a_damaged_voter_until_it_has_caught_up() {
     let mut driver = boot_with_data(&[1, 2, 3]);
-    let heartbeat = Message { from: MemberId(3), ..from_leader(MessageType::MsgHeartbeat, 3) };
-    driver.handle(Input::raft(heartbeat));
-    let mut leader = peer(&driver, 3);
-    report_damage(&mut driver, &[&leader]);
-    assert!(driver.member.provenance().damaged_voters.is_empty());
+    let is_remembered = |driver: &mut Driver, kind, index, commit| {
+        driver.handle(Input::raft(Message {
+            from: MemberId(3),
+            log_term: Term(2),
+            index: LogIndex(index),
+            commit: LogIndex(commit),
+            ..from_leader(kind, 3)
+        }));
+        report(driver, &[]);
+        !driver.member.provenance().damaged_voters.is_empty()
+    };
+    report_damage(&mut driver, &[]);
 
-    leader.last.index += 100;
-    leader.applied = leader.last;
-    report_damage(&mut driver, &[&leader]);
-    assert_eq!(driver.member.provenance().damaged_voters, [MemberId(2)].into());
-}
+    assert!(is_remembered(&mut driver, MessageType::MsgHeartbeat, 0, 4));
+    assert!(is_remembered(&mut driver, MessageType::MsgApp, 5, 5));
 
-#[test]
-fn lagging_follower_of_go_etcd_remembers_a_damaged_voter() {
-    let mut driver = boot_with_data(&[1, 2, 3]);
     driver.handle(Input::raft(Message {
         from: MemberId(3),
         log_term: Term(2),
-        index: LogIndex(100),
-        commit: LogIndex(100),
-        ..from_leader(MessageType::MsgApp, 2)
+        index: LogIndex(4),
+        commit: LogIndex(5),
+        entries: vec![Entry { term: Term(2), index: LogIndex(5), ..Entry::default() }],
+        ..from_leader(MessageType::MsgApp, 3)
     }));
-
-    report_damage(&mut driver, &[]);
-    report(&mut driver, &[]);
-    assert_eq!(driver.member.provenance().damaged_voters, [MemberId(2)].into());
+    assert!(!is_remembered(&mut driver, MessageType::MsgHeartbeat, 0, 5));
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn resume_at_a_peer_applies_only_until_the_next_leader() {
     assert_eq!(driver.member.wait(), None);
     assert!(!driver.member.peer_status().has_just_accepted_damage, "it is not passed on");
 
-    driver.handle(Input::raft(from_leader(MessageType::MsgHeartbeat, 3)));
+    driver.handle(Input::raft(from_leader(MessageType::MsgApp, 3)));
     report(&mut driver, &[]);
     lasting_wait(&mut driver);
 
@@ -291,7 +291,13 @@ fn resume_ends_the_wait_of_a_member_that_has_no_member_list() {
     let mut driver = Driver::boot(config).unwrap();
     assert_eq!(lasting_wait(&mut driver), Some(Wait::Entries));
 
-    resume(&mut driver);
+    assert!(!resume(&mut driver), "no other member is known to run");
+
+    let best_log = LogPosition { index: LogIndex(5), ..vote_floor };
+    let request = from_leader(MessageType::MsgPreVote, 3);
+    driver.handle(Input::raft(Message { log_term: Term(2), index: best_log.index, ..request }));
+    assert!(resume(&mut driver));
+    assert_eq!(driver.member.provenance().floor.position(), best_log);
     assert_eq!(driver.member.wait(), None);
 }
 
