@@ -310,9 +310,16 @@ impl<T> Member<T> {
             }
         };
 
+        // This member's own list may be outdated.
+        let is_removed = |id: &MemberId| {
+            let mut newer = peers.iter().filter(|peer| peer.applied.index > self.applied.index());
+            newer.any(|peer| !peer.voters.contains(id))
+        };
+
         let is_relevant = is_at_risk && !is_accepted;
         let voters = self.applied.conf_state().voters.iter().copied();
-        let damaged_voters = voters.filter(|id| is_relevant && is_damaged(id)).collect();
+        let damaged_voters =
+            voters.filter(|id| is_relevant && is_damaged(id) && !is_removed(id)).collect();
 
         if damaged_voters != self.provenance().damaged_voters {
             self.provenance_state.provenance.damaged_voters = damaged_voters;

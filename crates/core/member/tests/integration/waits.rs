@@ -171,6 +171,18 @@ fn empty_member_waits_beside_a_damaged_voter_and_one_with_data() {
 }
 
 #[test]
+fn removed_peer_is_not_taken_for_one_that_has_forgotten_its_membership() {
+    let mut driver = boot(&[1, 2, 3]);
+    let last = LogPosition { term: Term(2), index: LogIndex(9) };
+    let voters = [MemberId(1), MemberId(3)].into();
+    let mut removed = MemberStatus { last, applied: last, voters, ..peer(&driver, 2) };
+    removed.provenance.floor.raise(LogPosition { index: LogIndex(10), ..last });
+    report(&mut driver, &[&removed]);
+
+    assert!(driver.member.provenance().damaged_voters.is_empty());
+}
+
+#[test]
 fn vote_of_a_member_with_data_counts_beside_a_damaged_voter() {
     let mut driver = boot_with_data(&[1, 2, 3]);
     let healthy = peer(&driver, 3);
