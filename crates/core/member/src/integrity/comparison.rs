@@ -216,7 +216,7 @@ impl<T> Member<T> {
         MemberStatus {
             confirmed: if has_witnesses { self.comparison.confirmed } else { LogIndex(0) },
             configured_cluster: self.peer_flags.cluster_id,
-            has_just_accepted_damage: self.now_ms < self.wait_state.shares_acceptance_until_ms,
+            has_just_accepted_damage: self.wait_state.damage.is_just_accepted(self.now_ms),
             provenance: self.provenance().clone(),
             applied: context!(self).applied_position(),
             last: self.raft.last_position(),

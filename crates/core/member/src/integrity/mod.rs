@@ -17,6 +17,7 @@
 
 pub mod comparison;
 pub mod corruption;
+mod damaged_voters;
 pub mod evidence;
 pub mod floor;
 pub mod format;

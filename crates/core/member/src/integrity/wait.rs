@@ -10,23 +10,21 @@
 //! `etcdctl cluster resume` ends each of them. The last two are a [`Fence`]: the member also
 //! ignores its peers and rejects clients, because two clusters would otherwise take writes.
 
+use super::damaged_voters::DamageState;
 use super::lineage::is_from_leader;
 use crate::context::{Context, context};
 use crate::status::{MemberStatus, PeerStatus};
 use crate::{Action, Fence, LogEnd, Member, Provenance};
-use api::raft::{Entry, EntryKind, Message, MessageType};
+use api::raft::{Message, MessageType};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use std::collections::BTreeMap;
 
 /// Number of election timeouts for which a vote request shows where its sender's log ends. A voter
 /// without a leader sends one at least every second timeout.
-const VOTE_REQUEST_ELECTIONS: u64 = 3;
+pub(super) const VOTE_REQUEST_ELECTIONS: u64 = 3;
 /// Number of election timeouts for which a fenced member listens for the other leader after a
 /// start. It allows for one election in that leader's cluster.
 const LISTEN_ELECTIONS: u64 = 3;
-/// Number of election timeouts for which peers can learn of an operator's `resume`. It allows for
-/// slow status fetches, but keeps the decision from reaching a later incident.
-const SHARE_ELECTIONS: u64 = 10;
 /// A vote floor that no log reaches.
 const UNREACHABLE_FLOOR: LogPosition = LogPosition { term: Term(u64::MAX), index: LogIndex::MAX };
 
@@ -35,7 +33,7 @@ const UNREACHABLE_FLOOR: LogPosition = LogPosition { term: Term(u64::MAX), index
 pub enum Wait {
     /// No running voter's log reaches this member's [`Floor`](crate::Floor).
     Entries,
-    /// This voter cannot tell its floor, and an election would depend on a voter without data.
+    /// This peer is too damaged to report its floor, and an election needs a voter without data.
     Damaged(MemberId),
     /// See [`Fence::Called`].
     Called(MemberId),
@@ -93,16 +91,10 @@ pub struct WaitState {
     /// The highest floor that a voter reported at the last review. It is never stored or passed on,
     /// so it lasts only while that voter runs and waits.
     peer_floor: LogPosition,
-    /// The term and the commit index of the last append since this member has had a leader.
-    last_append: Option<(Term, LogIndex)>,
     /// The best log that a candidate has shown, and the time from which a worse one replaces it.
     /// Only a member without a member list uses it.
     best_candidate: Option<(LogPosition, u64)>,
-    /// Whether an operator has given up on the [`Provenance::damaged_voters`], here or at a peer.
-    /// This lasts until the member is up to date with a leader.
-    is_damage_accepted: bool,
-    /// The time until which this member tells its peers that an operator has done so here.
-    pub(super) shares_acceptance_until_ms: u64,
+    pub(super) damage: DamageState,
     /// Number of messages from another cluster's leader since the start or the last lifted fence.
     calls: u64,
     /// Number of ticks since the last of those, or since the start.
@@ -116,10 +108,7 @@ impl WaitState {
     pub(crate) fn on_message(&mut self, cx: Context, message: &Message) {
         let until_ms = cx.now_ms + VOTE_REQUEST_ELECTIONS * cx.config.election_timeout_ms();
         let log = match message.kind {
-            MessageType::MsgApp => {
-                self.last_append = self.last_append.max(Some((message.term, message.commit)));
-                return;
-            }
+            MessageType::MsgApp => return self.damage.on_append(message),
             MessageType::MsgVote | MessageType::MsgPreVote => {
                 let last = LogPosition { term: message.log_term, index: message.index };
                 if self.best_candidate.is_none_or(|(best, ms)| last >= best || cx.now_ms >= ms) {
@@ -142,7 +131,7 @@ impl WaitState {
         }
     }
 
-    fn has_data(&self, member: MemberId) -> bool {
+    pub(super) fn has_data(&self, member: MemberId) -> bool {
         matches!(self.logs.get(&member), Some(LogEnd::At(_)))
     }
 
@@ -228,44 +217,7 @@ impl<T> Member<T> {
         self.raft.last_position() < self.floor_of_empty_voters()
     }
 
-    fn damaged_voter(&self) -> Option<MemberId> {
-        let voters = &self.applied.conf_state().voters;
-        self.provenance().damaged_voters.iter().copied().find(|id| voters.contains(id))
-    }
-
-    /// Returns whether every quorum includes a voter that runs with its data.
-    fn has_witness_of_each_commit(&self) -> bool {
-        let is_witness = |id: &&MemberId| {
-            if **id == self.member_id {
-                return !self.is_empty();
-            }
-            self.wait_state.has_data(**id) && !self.provenance().damaged_voters.contains(id)
-        };
-
-        let voters = &self.applied.conf_state().voters;
-        let others = voters.len() - voters.iter().filter(is_witness).count();
-
-        // After a membership change, other quorums may have committed entries.
-        let is_change = |entry: &Entry| entry.kind != EntryKind::Normal;
-        others <= voters.len() / 2
-            && !self.raft.entries_after(self.applied.index()).iter().any(is_change)
-    }
-
-    /// Returns a damaged voter because of which this member withholds or ignores a needed vote.
-    fn blocking_damaged_voter(&self) -> Option<MemberId> {
-        let peer = self.damaged_voter()?;
-
-        // A Go etcd voter needs some time to show that it has data.
-        let grace_ms = VOTE_REQUEST_ELECTIONS * self.config.election_timeout_ms();
-        let is_stuck = self.applied.conf_state().voters.contains(&self.member_id)
-            && self.leadership.leaderless_ms(self.now_ms) >= grace_ms
-            && self.is_quorum_running();
-
-        let is_concerned = self.is_empty() || is_stuck;
-        (is_concerned && !self.has_witness_of_each_commit()).then_some(peer)
-    }
-
-    fn is_quorum_running(&self) -> bool {
+    pub(super) fn is_quorum_running(&self) -> bool {
         // A voter without a member list opens no stream, and so does not count as connected.
         let is_running = |id: &&MemberId| {
             **id == self.member_id
@@ -277,66 +229,7 @@ impl<T> Member<T> {
         voters.iter().filter(is_running).count() > voters.len() / 2
     }
 
-    /// Records the voters whose floors this member cannot learn, unless it is up to date with a
-    /// leader. `peers` are those `responses` that have its history.
-    pub(crate) fn review_damaged_voters(
-        &mut self,
-        responses: &BTreeMap<MemberId, PeerStatus>,
-        peers: &[&MemberStatus],
-    ) {
-        if self.raft.leader() == MemberId::NONE {
-            self.wait_state.last_append = None;
-        }
-
-        let is_at_risk = !self.is_up_to_date();
-        let is_accepted = self.wait_state.is_damage_accepted
-            || peers.iter().any(|peer| peer.has_just_accepted_damage);
-        self.wait_state.is_damage_accepted = is_at_risk && is_accepted;
-
-        let is_damaged = |id: &MemberId| {
-            let was_damaged = self.provenance().damaged_voters.contains(id);
-            let Some(peer) = peers.iter().find(|peer| peer.id() == *id) else {
-                return was_damaged
-                    || matches!(responses.get(id), Some(PeerStatus::Repairing { .. }));
-            };
-
-            // A peer's floor takes over from this wait, but only if the peer still knows that it is
-            // a voter. Without a floor, it must have returned with data.
-            let floor = peer.provenance.floor.position();
-            if floor.term > Term(1) {
-                !peer.voters.contains(id) && floor > self.raft.last_position()
-            } else {
-                was_damaged && LogEnd::of(peer.last, peer.lineage()) == LogEnd::Empty
-            }
-        };
-
-        // This member's own list may be outdated.
-        let is_removed = |id: &MemberId| {
-            let mut newer = peers.iter().filter(|peer| peer.applied.index > self.applied.index());
-            newer.any(|peer| !peer.voters.contains(id))
-        };
-
-        let is_relevant = is_at_risk && !is_accepted;
-        let voters = self.applied.conf_state().voters.iter().copied();
-        let damaged_voters =
-            voters.filter(|id| is_relevant && is_damaged(id) && !is_removed(id)).collect();
-
-        if damaged_voters != self.provenance().damaged_voters {
-            self.provenance_state.provenance.damaged_voters = damaged_voters;
-            self.provenance_state.save(&mut self.out.wal_tasks);
-        }
-    }
-
-    /// Returns whether this member leads, or has all that its leader is known to have committed.
-    /// Heartbeats do not show that, because a follower gets them while it awaits a snapshot too.
-    fn is_up_to_date(&self) -> bool {
-        let state = self.raft.basic_status().hard_state;
-        let is_reached = |(term, commit)| term == state.term && commit <= state.commit;
-
-        self.leader_term.is_some() || self.wait_state.last_append.is_some_and(is_reached)
-    }
-
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         LogEnd::of(self.raft.last_position(), self.provenance().history.lineage) == LogEnd::Empty
     }
 
@@ -548,10 +441,8 @@ impl<T> Member<T> {
             return Err("no quorum is running; start more members, or run etcdctl cluster recover");
         }
         if !has_members && self.wait_state.best_candidate.is_none() {
-            return Err(
-                "it has no data, and no member has asked for its vote; start more members, \
-                        and try again if they elect no leader",
-            );
+            return Err("it has no data, and no member has asked for its vote; start more \
+                        members, and try again if they elect no leader");
         }
         Ok(self.best_voter_log())
     }
@@ -577,17 +468,8 @@ impl<T> Member<T> {
             self.set_fence(Fence::Overridden(peer));
         }
 
-        let has_given_up = self.damaged_voter().is_some();
-        if has_given_up {
-            let share_ms = SHARE_ELECTIONS * self.config.election_timeout_ms();
-            self.wait_state.is_damage_accepted = true;
-            self.wait_state.shares_acceptance_until_ms = self.now_ms + share_ms;
-        }
-
-        let provenance = &mut self.provenance_state.provenance;
-        provenance.damaged_voters.clear();
-
-        if provenance.floor.lower_to(best_log) || has_given_up {
+        let has_given_up = self.give_up_damaged_voters();
+        if self.provenance_state.provenance.floor.lower_to(best_log) || has_given_up {
             self.report_loss(best_log, "an operator has run etcdctl cluster resume");
             self.update_vote_floor();
         }
