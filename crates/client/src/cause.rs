@@ -188,7 +188,7 @@ impl Cause {
     }
 
     /// Classifies a read error that occurred before the server's HTTP/2 preface arrived.
-    #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
+    #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS has alerts"))]
     pub(crate) fn from_preface_error(reason: &str) -> Cause {
         #[cfg(feature = "tls")]
         if let Some(alert) = tls::alert(reason) {
