@@ -11,7 +11,7 @@ pub mod procedure;
 use api::raft::Message;
 use member::fair::{Class, Flow};
 use member::{BootConfig, Call, Fatal, FlushJob, Input, Member, Outcome, Output};
-use member::{Principal, Request, Responder, WalWriter};
+use member::{PeerView, Principal, Request, Responder, WalWriter};
 
 /// The responder of a client that never cancels.
 pub struct Caller<N> {
@@ -58,6 +58,8 @@ pub struct Driver<N = &'static str> {
     pub runs_flush_jobs: bool,
     /// Whether a read that the store rejects gets an error response instead of failing the step.
     pub allows_rejected_reads: bool,
+    /// What each peer responds when its view is fetched, or `None` if it does not respond.
+    pub peer_view: Option<PeerView>,
     max_txn_ops: usize,
 }
 
@@ -76,6 +78,7 @@ impl<N: PartialEq> Driver<N> {
             messages: Vec::new(),
             runs_flush_jobs: false,
             allows_rejected_reads: false,
+            peer_view: Some(PeerView::default()),
             max_txn_ops,
         })
     }
@@ -116,6 +119,7 @@ impl<N: PartialEq> Driver<N> {
                     inputs.push(Input::FlushDone(Box::new(job.run(&|_| ())?)));
                 }
                 Output::Flush(job) => self.jobs.push(*job),
+                Output::FetchView(peer) => inputs.push(Input::View(peer, self.peer_view.clone())),
                 _ => {}
             }
         }

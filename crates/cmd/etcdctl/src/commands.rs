@@ -542,8 +542,8 @@ const CLUSTER_COMMANDS: Command = Command {
             usage: "resume",
             short: "Makes members that withhold their votes go on with the data that they have",
             long: "Makes members that withhold their votes go on with the data that they have.\n\nA \
-               member waits if an absent one may have acknowledged writes, or if another cluster \
-               has taken the place of its own. The command says what each member waits for, and \
+               member waits if it has lost writes that an absent one may have, or if another \
+               cluster has taken the place of its own. The command says what each waits for, and \
                asks for confirmation. A quorum must be running. The cluster keeps its ID and its \
                members.",
             flags: crate::recover::FLAGS,

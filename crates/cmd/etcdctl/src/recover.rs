@@ -172,10 +172,13 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
         )));
     }
 
-    // Show what the members wait for, and have the loss confirmed.
-    recovery.say(describe_members(&first.assessment))?;
+    // Show what the members wait for, and have the loss confirmed. An empty one knows no names.
+    let same_cluster = respondents.iter().filter(|other| other.cluster_id() == first.cluster_id());
+    let best_informed = same_cluster.max_by_key(|other| other.assessment.members.len());
+    let view = &best_informed.unwrap_or(first).assessment;
+    recovery.say(describe_members(view))?;
     for member in &waiting {
-        let name = name(&member.assessment, member.member_id());
+        let name = name(view, member.member_id());
         recovery.say(format!("{name}: {}.", member.assessment.wait))?;
     }
     recovery.say(
@@ -185,13 +188,10 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
     )?;
 
     let is_dry_run = call.parsed.is_true("dry-run");
-    let describe = |member: &&Respondent| {
-        let name = name(&member.assessment, member.member_id());
-        json!({"name": name, "reason": member.assessment.wait})
-    };
+    let describe = |member: &&Respondent| json!({"name": name(view, member.member_id()), "reason": member.assessment.wait});
     let result = json!({
         "dryRun": is_dry_run,
-        "members": members_json(&first.assessment),
+        "members": members_json(view),
         "waiting": Value::from_iter(waiting.iter().map(describe)),
     });
     if is_dry_run {
@@ -207,7 +207,7 @@ pub fn resume(call: &mut Call) -> Result<(), Exit> {
         ctl.block_on_quietly(call)
             .map_err(|e| Exit::error(format!("{}: {}", member.endpoint, e.message())))?;
 
-        recovery.say(format!("{} has resumed.", name(&member.assessment, member.member_id())))?;
+        recovery.say(format!("{} has resumed.", name(view, member.member_id())))?;
     }
     recovery.finish(&result)
 }

@@ -57,6 +57,8 @@ pub enum Input<T> {
     Versions(BTreeMap<MemberId, Option<String>>),
     /// The status at the URL of each peer that responded to an [`Output::FetchStatuses`].
     Statuses(BTreeMap<MemberId, PeerStatus>),
+    /// The response to an [`Output::FetchView`] of this peer, or `None` if it has failed.
+    View(MemberId, Option<crate::PeerView>),
     /// A damaged peer requests a copy of the database. Yields [`Output::Snapshot`] or an error.
     DatabaseRequest { responder: T, request: DatabaseRequest },
     /// An operator asks how the cluster could be recovered, or gives an order to do it.
@@ -154,6 +156,8 @@ pub enum Output<T> {
     /// Fetch the status from each peer's URLs, and pass them back as [`Input::Statuses`] even if
     /// none responds.
     FetchStatuses,
+    /// Fetch this peer's status and then its member list, and pass them back as [`Input::View`].
+    FetchView(MemberId),
     /// Send a request to the leader, because only the leader can serve it.
     Forward(ForwardAttempt),
     /// Run the job on the apply thread and pass the result back as [`Input::ApplyDone`].
@@ -218,6 +222,7 @@ impl<T: Responder> Member<T> {
             }
             Input::Versions(versions) => self.peer_versions(&versions),
             Input::Statuses(statuses) => self.on_statuses(statuses)?,
+            Input::View(peer, view) => self.on_peer_view(peer, view.as_ref()),
             Input::DatabaseRequest { responder, request } => {
                 self.serve_database(responder, &request)
             }

@@ -16,6 +16,7 @@
 use crate::config::request_timeout_ms;
 use crate::consensus::health::{Health, Stalls};
 use crate::consensus::priority::LeaderPriority;
+use crate::consensus::probation::Probation;
 use crate::consensus::{apply, catch_up, install, leadership, outgoing_snapshots, wal_sync};
 use crate::context::context;
 use crate::integrity::{comparison, lineage, snapshot_check, wait};
@@ -93,6 +94,7 @@ pub struct Member<T> {
     pub(crate) upkeep: upkeep::Upkeep,
     pub(crate) comparison: comparison::Comparison,
     pub(crate) wait_state: wait::WaitState,
+    pub(crate) probation: Probation,
     /// An operator's order that waits for the next statuses of the peers.
     pub(crate) recovery_order: Option<crate::repair::RecoveryRole>,
     /// See [`MemberStatus::recovered_from`](crate::status::MemberStatus::recovered_from).

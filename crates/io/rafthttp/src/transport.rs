@@ -565,6 +565,13 @@ impl Transport {
         drop(peers);
     }
 
+    /// Returns the URLs of a peer or a remote, or none if it is unknown.
+    pub fn urls(&self, id: MemberId) -> Vec<Url> {
+        let table = self.shared.table.read();
+        let remote = table.peers.get(&id).map(|peer| &peer.remote).or(table.remotes.get(&id));
+        remote.map(|remote| remote.link.picker.all()).unwrap_or_default()
+    }
+
     /// Returns when the peer became active, or `None` if it is inactive or unknown.
     pub fn active_since(&self, id: MemberId) -> Option<Instant> {
         self.shared.peer(id)?.link.active_since()

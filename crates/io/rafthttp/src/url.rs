@@ -76,6 +76,10 @@ impl UrlPicker {
         urls[*picked].clone()
     }
 
+    pub fn all(&self) -> Vec<Url> {
+        self.0.lock().0.clone()
+    }
+
     /// Returns the URL after `url`, without changing the one in use.
     pub fn after(&self, url: &Url) -> Url {
         let (urls, picked) = &*self.0.lock();

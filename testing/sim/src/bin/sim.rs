@@ -13,7 +13,7 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
                      [--users]
        sim --disasters --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --procedures --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
-       sim --rules --seeds 0..5
+       sim --rules --seeds 0..6
        sim --reads --seeds 0..7
        sim --backups --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --locks --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going]
@@ -209,10 +209,11 @@ const SIMULATIONS: [Simulation; 10] = [
 ];
 
 /// The mutants that the exhaustive models must detect, each group with the models to try.
-const MODELS: [(Simulation, std::ops::Range<u64>); 4] = [
+const MODELS: [(Simulation, std::ops::Range<u64>); 5] = [
     (("--rules", sim::rules::DISPUTE_MUTANTS, sim::rules::run), 0..1),
     (("--rules", sim::rules::ELECTION_MUTANTS, sim::rules::run), 1..2),
     (("--rules", sim::rules::BACKUP_MUTANTS, sim::rules::run), 2..3),
+    (("--rules", sim::rules::PAIR_MUTANTS, sim::rules::run), 5..6),
     (("--reads", sim::rules::reads::SHARED_MUTANTS, sim::rules::reads::run), 0..7),
 ];
 

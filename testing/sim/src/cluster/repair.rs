@@ -105,6 +105,16 @@ impl World {
         self.schedule_arrival(delay, id, Packet::Local(self.nodes[&id].incarnation, input));
     }
 
+    pub(super) fn fetch_view(&mut self, id: u64, peer: MemberId) {
+        let is_reachable = !self.net.is_cut(id, peer.0) && !self.net.is_cut(peer.0, id);
+        let process = self.nodes.get(&peer.0).and_then(|node| node.process.as_ref());
+        let view = process.filter(|_| is_reachable).map(|process| process.member.peer_view());
+
+        let delay = self.rng.below(20_000);
+        let packet = Packet::Local(self.nodes[&id].incarnation, Input::View(peer, view));
+        self.schedule_arrival(delay, id, packet);
+    }
+
     /// Stops a member because of `error`, as the server does when its data is bad.
     pub(super) fn quarantine(&mut self, id: u64, error: &Fatal) -> Result<(), String> {
         self.log_event(|| format!("{id:x}: stopped: {error}"));

@@ -843,6 +843,10 @@ impl World {
                 self.fetch_statuses(id);
                 Ok(())
             }
+            Output::FetchView(peer) => {
+                self.fetch_view(id, peer);
+                Ok(())
+            }
 
             // The damaged member repeats a request that was refused.
             Output::Reply { responder: Responder::Resync { .. } | Responder::Backup, .. } => Ok(()),

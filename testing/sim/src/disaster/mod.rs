@@ -52,7 +52,7 @@ pub const MUTANTS: &[&str] = &[
     "untrustedPeerIsLost",
     "silenceCountsAsAbsence",
     "floorLoweredByQuorum",
-    "emptyVoterIgnoresFloor",
+    "emptyVoterVotes",
 ];
 
 /// The mutants that [`run_procedure`] detects.

@@ -722,6 +722,11 @@ impl World {
             Output::Apply(job) => Input::ApplyDone(Box::new(job.run()?)),
             Output::Flush(job) => Input::FlushDone(Box::new(job.run(&|_| ())?)),
             Output::FetchStatuses => Input::Statuses(self.statuses_for(m)),
+            Output::FetchView(peer) => {
+                let identity = Identity { member_id: peer, ..self.process(m).member.identity() };
+                let view = self.find(identity).map(|peer| self.process(peer).member.peer_view());
+                Input::View(peer, view)
+            }
             Output::FetchVersions => {
                 let members = self.process(m).member.applied().members().into_iter();
                 Input::Versions(members.map(|m| (MemberId(m.id), Some("3.7.0".into()))).collect())

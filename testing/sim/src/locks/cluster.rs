@@ -107,7 +107,7 @@ impl Node {
         let mut driver = Driver::boot(machine.boot_config(0, rng))?;
         driver.runs_flush_jobs = true;
 
-        // An empty member votes only once it has tried to fetch its peers' statuses.
+        // An empty member campaigns only once it has tried to fetch its peers' statuses.
         driver.member.handle(0, Input::Statuses(Default::default()))?;
         Ok(Node { driver, inbox: Vec::new(), cut_off_until_ms: 0 })
     }

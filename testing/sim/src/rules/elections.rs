@@ -1,10 +1,10 @@
 //! Elections among members whose logs are lost, rolled back, unmounted or restored.
 
-use super::{MEMBERS, identity};
+use super::{MEMBERS, identity, listing};
 use api::raft::Entry;
 use api::{Lineage, LogIndex, LogPosition, Term};
 use member::repair::{Restart, RestartCause};
-use member::{DataFiles, Handling, LogEnd, Provenance, Relation};
+use member::{DataFiles, Handling, LogEnd, PeerView, Provenance, Relation, Rights};
 use stateright::{Model, Property};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,12 +33,13 @@ struct Node {
     /// Number of entries that it knows to be committed.
     commit: usize,
     provenance: Provenance,
-    is_mounted: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Cluster {
     nodes: [Node; 3],
+    /// The volume of the member that has started without it, until a leader has caught that up.
+    unmounted: Option<(usize, Node)>,
     leader: Option<usize>,
     acknowledged: BTreeSet<Record>,
     has_overwritten_commit: bool,
@@ -69,6 +70,7 @@ pub enum Action {
     LoseEntry(usize),
     /// The member restarts from an old copy, and a leader's heartbeat reveals that.
     RollBack(usize),
+    /// The member starts without its volume, and bootstraps again under its old ID.
     Unmount(usize),
     /// The other two members restart from old copies, and commit entries without this one.
     ForkFrom(usize),
@@ -82,20 +84,22 @@ fn term_start(term: Term, request: u8) -> [Record; 2] {
 }
 
 impl Node {
+    fn empty(member: usize) -> Node {
+        let mut provenance = Provenance::new(identity(member), Lineage::EMPTY);
+        provenance.rights.change_to(Rights::Unproven);
+        Node { term: Term(1), log: Vec::new(), commit: 0, provenance }
+    }
+
     fn new(member: usize) -> Node {
-        let mut node = Node {
-            term: Term(2),
-            log: term_start(Term(2), 1).into(),
-            commit: 0,
-            provenance: Provenance::new(identity(member), Lineage::EMPTY),
-            is_mounted: true,
-        };
+        let log = term_start(Term(2), 1).into();
+        let mut node = Node { term: Term(2), log, ..Node::empty(member) };
         node.commit_all();
         node
     }
 
     fn position(&self, len: usize) -> LogPosition {
-        LogPosition { term: self.log[len - 1].term, index: LogIndex(len as u64) }
+        let term = self.log[..len].last().map_or(Term(1), |record| record.term);
+        LogPosition { term, index: LogIndex(len as u64) }
     }
 
     fn last(&self) -> LogPosition {
@@ -116,6 +120,21 @@ impl Node {
         self.commit = self.log.len();
         let entries = self.committed_entries();
         self.provenance.history.record_committed(Term(1), &entries);
+
+        if self.provenance.rights.began_empty() {
+            self.provenance.rights.change_to(Rights::Full);
+        }
+    }
+
+    /// Returns whether this member may vote for `candidate`, whose initial entries list all members
+    /// as having run.
+    fn may_help(&mut self, candidate: &Node) -> bool {
+        let has_run = candidate.commit >= INITIAL_ENTRIES;
+        let members = MEMBERS.map(|member| listing(member, has_run)).into();
+        let view = PeerView { members, has_unapplied_change: false };
+
+        let Provenance { identity, rights, .. } = &mut self.provenance;
+        rights.review(identity.member_id, candidate.provenance.identity.member_id, &view)
     }
 
     fn relation_to(&self, other: &Node) -> Relation {
@@ -125,7 +144,7 @@ impl Node {
     }
 
     fn can_talk_to(&self, other: &Node) -> bool {
-        self.is_mounted && other.is_mounted && !self.relation_to(other).is_different()
+        !self.relation_to(other).is_different()
     }
 
     /// Starts with the first `len` entries of the log, and with the side files as they are.
@@ -158,6 +177,11 @@ impl Cluster {
     }
 
     fn elect(&mut self, candidate: usize, voter: usize) -> Option<()> {
+        let [voter_node, candidate_node] = self.nodes.get_disjoint_mut([voter, candidate]).ok()?;
+        if !voter_node.may_help(candidate_node) {
+            return None;
+        }
+
         let pair = [&self.nodes[candidate], &self.nodes[voter]];
         let last = pair[0].last();
         let grants = |node: &Node| last >= node.last().max(node.provenance.floor.position());
@@ -201,6 +225,7 @@ impl Cluster {
         follower.log = leader.log.clone();
         follower.commit_all();
         leader.commit_all();
+        self.unmounted.take_if(|(member, _)| *member == to);
         Some(())
     }
 
@@ -211,10 +236,9 @@ impl Cluster {
         let mut logs = BTreeMap::new();
         for other in MEMBERS.into_iter().filter(|other| Some(*other) != absent) {
             let peer = &self.nodes[other];
-            if !peer.is_mounted {
-                logs.insert(identity(other).member_id, LogEnd::Empty);
-            } else if own.can_talk_to(peer) {
-                logs.insert(identity(other).member_id, LogEnd::At(peer.last()));
+            if own.can_talk_to(peer) {
+                let end = LogEnd::of(peer.last(), peer.provenance.history.lineage);
+                logs.insert(identity(other).member_id, end);
             }
         }
 
@@ -242,6 +266,17 @@ impl Cluster {
         node.restart(INITIAL_ENTRIES, Some(RestartCause::Stale(lost)));
     }
 
+    fn unmount(&mut self, member: usize) {
+        let volume = std::mem::replace(&mut self.nodes[member], Node::empty(member));
+        self.unmounted = Some((member, volume));
+    }
+
+    fn mount(&mut self) {
+        if let Some((member, volume)) = self.unmounted.take() {
+            self.nodes[member] = volume;
+        }
+    }
+
     fn fork_from(&mut self, intact: usize) {
         let request = self.new_request();
         self.acknowledged.clear();
@@ -258,6 +293,7 @@ impl Cluster {
     fn restore_with_go(&mut self, cleaned: usize) {
         let request = self.new_request();
         self.acknowledged.clear();
+        self.mount();
         self.nodes[cleaned].provenance = Provenance::unknown(identity(cleaned), LogIndex(0));
 
         for node in &mut self.nodes {
@@ -271,14 +307,13 @@ impl Cluster {
     fn heal(&mut self) {
         self.is_healed = true;
         self.leader = None;
-        for node in &mut self.nodes {
-            node.is_mounted = true;
-        }
+        self.mount();
     }
 
     fn has_leader_with_all_surviving_writes(&self) -> bool {
         let Some(leader) = self.leader else { return true };
-        let survives = |record: &&Record| self.nodes.iter().any(|node| node.log.contains(record));
+        let disks = || self.nodes.iter().chain(self.unmounted.iter().map(|(_, volume)| volume));
+        let survives = |record: &&Record| disks().any(|node| node.log.contains(record));
 
         self.acknowledged
             .iter()
@@ -300,7 +335,12 @@ impl Elections {
         }
 
         let node = &cluster.nodes[member];
-        actions.extend([Action::Unmount(member), Action::RestoreWithGo(member)]);
+        actions.push(Action::RestoreWithGo(member));
+
+        // Two empty members cannot be told from a new cluster.
+        if cluster.unmounted.is_none() {
+            actions.push(Action::Unmount(member));
+        }
         if node.log.len() > INITIAL_ENTRIES {
             actions.extend([Action::LoseEntry(member), Action::RollBack(member)]);
         }
@@ -317,6 +357,7 @@ impl Model for Elections {
     fn init_states(&self) -> Vec<Cluster> {
         vec![Cluster {
             nodes: MEMBERS.map(Node::new),
+            unmounted: None,
             leader: Some(0),
             acknowledged: BTreeSet::new(),
             has_overwritten_commit: false,
@@ -368,7 +409,7 @@ impl Model for Elections {
             Action::Heal => next.heal(),
             Action::LoseEntry(member) => next.begin_fault().lose_entry(member),
             Action::RollBack(member) => next.begin_fault().roll_back(member),
-            Action::Unmount(member) => next.begin_fault().nodes[member].is_mounted = false,
+            Action::Unmount(member) => next.begin_fault().unmount(member),
             Action::ForkFrom(member) => next.begin_fault().fork_from(member),
             Action::RestoreWithGo(member) => next.begin_fault().restore_with_go(member),
         }

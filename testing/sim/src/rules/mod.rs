@@ -1,17 +1,19 @@
 //! Checks the integrity rules for three members, and the rules of backups, exhaustively with
 //! Stateright.
 //!
-//! The former call the production types `History`, `Floor`, `Evidence` and `Restart`. Raft is
-//! abstract: an election or a replication between two members is one step, and any member may be
+//! The former call the production types `History`, `Floor`, `Rights`, `Evidence` and `Restart`.
+//! Raft is abstract: an election or a replication between two members is one step, and any member may be
 //! left out of any step, which covers crashes and partitions. The model of [`reads`] runs the real
 //! raft nodes instead.
 
 mod backups;
 mod disputes;
 mod elections;
+mod pairs;
 pub mod reads;
 
 use crate::disaster::Report;
+use api::pb::etcdserverpb as pb;
 use api::{Identity, MemberId};
 use stateright::report::WriteReporter;
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
@@ -19,7 +21,8 @@ use std::fmt::Debug;
 use std::hash::Hash;
 
 /// The mutants that only these models detect.
-pub const MUTANTS: &[&str] = &["floorCleared", "emptyVoterAnswers", "disputeOutlivesData"];
+pub const MUTANTS: &[&str] =
+    &["floorCleared", "emptyVoterAnswers", "disputeOutlivesData", "unappliedChangeIgnored"];
 /// The mutants that model 0 must detect.
 pub const DISPUTE_MUTANTS: &[&str] =
     &["disputeOutlivesData", "copyCountsAsWitness", "anyMismatchStopsMember", "divergenceIgnored"];
@@ -27,6 +30,7 @@ pub const DISPUTE_MUTANTS: &[&str] =
 pub const ELECTION_MUTANTS: &[&str] = &[
     "floorCleared",
     "emptyVoterAnswers",
+    "emptyVoterVotes",
     "floorNeverLowered",
     "floorLoweredByQuorum",
     "forkIgnored",
@@ -35,6 +39,8 @@ pub const ELECTION_MUTANTS: &[&str] = &[
 /// The mutants that model 2 must detect.
 pub const BACKUP_MUTANTS: &[&str] =
     &["backupLinkCoversLaterUploads", "backupIdleClusterSilent", "backupRetentionDeletesOtherTips"];
+/// The mutants that model 5 must detect.
+pub const PAIR_MUTANTS: &[&str] = &["unappliedChangeIgnored"];
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
 
@@ -42,7 +48,13 @@ fn identity(member: usize) -> Identity {
     Identity { member_id: MemberId(member as u64 + 1), ..Identity::default() }
 }
 
-/// Checks the model with this `number`, of which there are five. The last two are the largest.
+/// Returns the entry of a voter in a member list.
+fn listing(member: usize, has_run: bool) -> pb::Member {
+    let client_ur_ls = Vec::from_iter(has_run.then(|| "http://client".to_owned()));
+    pb::Member { id: identity(member).member_id.0, client_ur_ls, ..pb::Member::default() }
+}
+
+/// Checks the model with this `number`, of which there are six. Models 3 and 4 are large.
 ///
 /// # Errors
 /// Returns the violated property, and a series of actions that violates it.
@@ -58,6 +70,7 @@ pub fn run(number: u64, verbose: bool) -> Result<Report, String> {
             elections::Elections { mutant, elections: 3, writes: 1, faults: 2 },
             verbose,
         ),
+        5 => check(pairs::Pairs { mutant }),
         _ => Ok(Report::new()),
     }
 }

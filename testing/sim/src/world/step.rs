@@ -216,6 +216,7 @@ impl World {
             | Output::Audit(_)
             | Output::FetchVersions
             | Output::FetchStatuses
+            | Output::FetchView(_)
             | Output::SendSnapshot { .. }
             | Output::Replaced { .. } => {
                 Err("unexpected output for a single-member cluster".into())

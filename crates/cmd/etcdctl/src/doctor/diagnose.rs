@@ -790,10 +790,10 @@ fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Findi
     }
 
     if scrape.metrics.sum(WAITING_FOR_ENTRIES) == Some(1.0) {
-        let problem = "it withholds its vote or ignores those of empty members, because the \
-                       running voters may lack entries that were acknowledged";
-        let remedy =
-            "start all members with their data; if that is lost, run: etcdctl cluster resume";
+        let problem = "it withholds its vote, because it has lost data, and the running voters may \
+                       lack entries that were acknowledged";
+        let remedy = "mount its volume, and start all members with their data; if that is lost, \
+                      run: etcdctl cluster resume";
         findings.push(member.finding(Critical, "entries", problem.to_owned(), remedy));
     }
 

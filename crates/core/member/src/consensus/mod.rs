@@ -10,5 +10,6 @@ pub mod log_retention;
 pub mod outgoing_snapshots;
 pub mod peers;
 pub mod priority;
+pub mod probation;
 pub mod ready;
 pub mod wal_sync;

@@ -180,7 +180,7 @@ impl<T> Member<T> {
         !(misaddressed || from_self || from_reserved_id || self.applied.is_removed(message.from))
     }
 
-    pub(crate) fn step_message(&mut self, mut message: Message) {
+    pub(crate) fn step_message(&mut self, message: Message) {
         if !self.is_well_addressed(&message) || self.phase == Phase::Stopping {
             return;
         }
@@ -198,9 +198,13 @@ impl<T> Member<T> {
         }
 
         self.wait_state.on_message(context!(self), &message);
-        if self.is_empty_vote(&message) {
-            return;
+        if let Some(message) = self.screen(message) {
+            self.step_screened(message);
         }
+    }
+
+    /// Handles a message from a peer of this history, which this member may help.
+    pub(crate) fn step_screened(&mut self, mut message: Message) {
         if is_refusal(&message) {
             return self.on_refusal(&message);
         }

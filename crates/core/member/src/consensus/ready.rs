@@ -107,6 +107,7 @@ impl<T> Member<T> {
         self.update_leadership();
 
         self.complete_job()?;
+        self.end_probation_if_caught_up();
         self.resize_store();
         self.monitor_storage_version();
         self.release_reads();

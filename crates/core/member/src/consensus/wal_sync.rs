@@ -88,6 +88,9 @@ impl<T> Member<T> {
             self.backpressure.begin_batch(self.is_pipelined());
             self.raft_snapshots.on_appended(done.appended_bytes);
         }
+        if let Some(rights) = done.stored_rights {
+            self.probation.stored = rights;
+        }
         if done.has_retired_segment {
             self.upkeep.on_segment_retired(self.now_ms, &mut self.counters);
         }

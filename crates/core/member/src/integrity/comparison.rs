@@ -9,6 +9,7 @@
 use super::evidence::compare_digests;
 use super::lineage::ProvenanceState;
 use crate::context::{Context, context};
+use crate::membership::member_set::is_membership_change;
 use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
 use crate::text::hex;
 use crate::{Evidence, Fatal, Member, Relation, Voters};
@@ -211,17 +212,20 @@ pub(super) fn log_disputes(cx: Context, evidence: &Evidence) {
 impl<T> Member<T> {
     /// Returns what this member reports to its peers.
     pub fn peer_status(&self) -> MemberStatus {
-        let has_witnesses = self.applied.conf_state().voters.len() > 1;
+        let voters = &self.applied.conf_state().voters;
+        let has_witnesses = voters.len() > 1;
+        let has_unapplied_change = voters.len() <= 2
+            && self.raft.entries_after(self.applied.index()).iter().any(is_membership_change);
 
         MemberStatus {
             confirmed: if has_witnesses { self.comparison.confirmed } else { LogIndex(0) },
             configured_cluster: self.peer_flags.cluster_id,
-            has_just_accepted_damage: self.wait_state.damage.is_just_accepted(self.now_ms),
+            has_unapplied_change,
             provenance: self.provenance().clone(),
             applied: context!(self).applied_position(),
             last: self.raft.last_position(),
             leader: self.raft.leader(),
-            voters: self.applied.conf_state().voters.iter().copied().collect(),
+            voters: voters.iter().copied().collect(),
             digests: self.applied.digests(),
             autopilot: self.config.tuning.autopilot.is_some(),
             joinable_urls: self.auto_membership.joinable_urls(context!(self)).cloned(),
@@ -252,7 +256,6 @@ impl<T> Member<T> {
         }
 
         self.review_fence(&responses);
-        self.review_damaged_voters(&responses, &peers);
         self.review_floor(&own, &peers);
 
         if own.lineage() == Lineage::UNKNOWN

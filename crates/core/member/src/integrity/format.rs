@@ -5,12 +5,12 @@
 //! version stops the start, because ignoring it would forget disputes and lost entries.
 
 use super::history::{TERM_STARTS_MAX, TermStart};
-use crate::{Dispute, Evidence, Fatal, Fence, Floor, History, Provenance};
+use crate::{Dispute, Evidence, Fatal, Floor, History, Provenance, Rights};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId};
 use disk::SharedDisk;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
@@ -129,9 +129,10 @@ struct ProvenanceV1 {
     #[serde(skip_serializing_if = "Option::is_none")]
     is_forced: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    fence: Option<Fence>,
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    damaged_voters: BTreeSet<MemberId>,
+    fence: Option<Rights>,
+    /// The rights of a member that began empty, which earlier releases would not accept in `fence`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    empty: Option<Rights>,
 }
 
 impl ProvenanceV1 {
@@ -179,8 +180,7 @@ impl ProvenanceV1 {
                 disputed: self.disputed.into_iter().map(dispute).collect(),
             },
             floor: Floor::at(self.vote_floor),
-            damaged_voters: self.damaged_voters,
-            fence: self.fence.unwrap_or_default(),
+            rights: self.empty.or(self.fence).unwrap_or_default(),
             is_forced: self.is_forced.unwrap_or_default(),
         };
         provenance.is_valid().then_some(provenance)
@@ -194,12 +194,13 @@ impl ProvenanceV1 {
 /// Returns the contents of `member/provenance`: a line of JSON, and a line with its CRC-32C in
 /// hexadecimal.
 pub fn encode_provenance(provenance: &Provenance) -> Vec<u8> {
+    let rights = provenance.rights;
     let file = ProvenanceV1 {
         vote_floor: provenance.floor.lost(),
         forced_at: Some(provenance.history.forced_at),
         is_forced: Some(provenance.is_forced),
-        fence: Some(provenance.fence),
-        damaged_voters: provenance.damaged_voters.clone(),
+        fence: (!rights.began_empty()).then_some(rights),
+        empty: rights.began_empty().then_some(rights),
         ..ProvenanceV1::for_peers(provenance)
     };
     file.encode()

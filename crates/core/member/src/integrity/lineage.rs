@@ -196,7 +196,7 @@ impl ProvenanceState {
 }
 
 /// Returns whether only a leader sends such a `message`.
-pub(super) fn is_from_leader(message: &Message) -> bool {
+pub(crate) fn is_from_leader(message: &Message) -> bool {
     matches!(message.kind, MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap)
 }
 

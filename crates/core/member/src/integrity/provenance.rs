@@ -4,11 +4,10 @@
 //! [`crate::status`].
 
 use super::format::{self, Stored};
-use crate::{Evidence, Fatal, Floor, History, Layout};
+use crate::{Evidence, Fatal, Floor, History, Layout, Rights};
 use api::{Identity, Lineage, LogIndex, MemberId};
 use disk::SharedDisk;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 
 /// The origin of one member's data.
@@ -26,27 +25,10 @@ pub struct Provenance {
     pub history: History,
     pub evidence: Evidence,
     pub floor: Floor,
-    /// Until this member is up to date with a leader: the voters that it has seen too damaged to
-    /// tell which entries they have acknowledged.
-    pub damaged_voters: BTreeSet<MemberId>,
-    pub fence: Fence,
+    pub rights: Rights,
     /// Whether every start since the lineage began had `--force-new-cluster`. If so, the flag was
     /// left in place by mistake.
     pub is_forced: bool,
-}
-
-/// Whether this member has stopped serving, because its cluster evidently goes on without it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Fence {
-    #[default]
-    None,
-    /// The member is alone, but this leader of a cluster with the same ID has called it.
-    Called(MemberId),
-    /// An operator has recovered this peer as a new cluster.
-    Recovered(MemberId),
-    /// An operator has told the member to serve in spite of this peer.
-    Overridden(MemberId),
 }
 
 impl Provenance {

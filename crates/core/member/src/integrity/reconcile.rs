@@ -137,6 +137,7 @@ impl<'a> DataFiles<'a> {
         // A start that found no quorum has stored half a lineage, or none.
         if by_lineage == Relation::Unknown && put_back.is_complete() {
             provenance.history.lineage = put_back;
+            provenance.rights.forget_empty_start();
         }
 
         // A log that was rolled back will reuse the indexes after its end.
@@ -158,12 +159,13 @@ impl<'a> DataFiles<'a> {
 
     /// Drops what the backend's handling disproves. `relation` is that of the history to the log.
     fn apply_handling(&self, provenance: &mut Provenance, relation: Relation) {
-        let Provenance { history, evidence, .. } = provenance;
+        let Provenance { history, evidence, rights, .. } = provenance;
 
         match self.handling {
             // The same snapshot may have been restored again, which begins another history.
             Handling::Restored(origin) => {
                 *history = History::new(origin);
+                rights.forget_empty_start();
                 return evidence.replace_backend();
             }
             // The replay rebuilds an empty backend.
@@ -181,6 +183,9 @@ impl<'a> DataFiles<'a> {
             Handling::TakenOver | Handling::Rewritten => {}
         }
 
+        if self.handling == Handling::TakenOver {
+            rights.forget_empty_start();
+        }
         if !failpoint::mutant!("copiedFileCountsAsWitness") {
             evidence.mark_as_copy(self.applied);
         }

@@ -69,10 +69,10 @@ pub struct MemberStatus {
     /// After a restore, it differs from the cluster's ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub configured_cluster: Option<ClusterId>,
-    /// Whether an operator has just told this member to give up the entries of the
-    /// [`Provenance::damaged_voters`].
+    /// Whether the log has a membership change that `voters` does not reflect yet. Only a member
+    /// with at most two voters reports it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub has_just_accepted_damage: bool,
+    pub has_unapplied_change: bool,
     /// The highest index at which a quorum of several voters had this member's state while nothing
     /// was disputed. It is not sent to peers.
     #[serde(skip)]

@@ -3,41 +3,41 @@
 //! | [`Wait`] | Ends when |
 //! |---|---|
 //! | `Entries` | a voter with the entries answers, or all voters have answered |
-//! | `Damaged` | that peer, or enough of the empty voters, run with data again |
+//! | `Forgotten` | the others elect a leader, which catches this member up |
 //! | `Called` | the other leader is silent after a restart, or after only a few calls |
 //! | `Recovered` | that peer belongs to this cluster again |
 //!
-//! `etcdctl cluster resume` ends each of them. The last two are a [`Fence`]: the member also
+//! `etcdctl cluster resume` ends each of them. The last two are a *fence*: the member also
 //! ignores its peers and rejects clients, because two clusters would otherwise take writes.
 
-use super::damaged_voters::DamageState;
 use super::lineage::is_from_leader;
 use crate::context::{Context, context};
 use crate::status::{MemberStatus, PeerStatus};
-use crate::{Action, Fence, LogEnd, Member, Provenance};
+use crate::{Action, LogEnd, Member, Provenance, Rights};
 use api::raft::{Message, MessageType};
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
 use std::collections::BTreeMap;
 
 /// Number of election timeouts for which a vote request shows where its sender's log ends. A voter
 /// without a leader sends one at least every second timeout.
-pub(super) const VOTE_REQUEST_ELECTIONS: u64 = 3;
+const VOTE_REQUEST_ELECTIONS: u64 = 3;
 /// Number of election timeouts for which a fenced member listens for the other leader after a
 /// start. It allows for one election in that leader's cluster.
 const LISTEN_ELECTIONS: u64 = 3;
 /// A vote floor that no log reaches.
-const UNREACHABLE_FLOOR: LogPosition = LogPosition { term: Term(u64::MAX), index: LogIndex::MAX };
+pub(crate) const UNREACHABLE_FLOOR: LogPosition =
+    LogPosition { term: Term(u64::MAX), index: LogIndex::MAX };
 
 /// The reason why a member does not help to elect a leader. Its text includes the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// No running voter's log reaches this member's [`Floor`](crate::Floor).
     Entries,
-    /// This peer is too damaged to report its floor, and an election needs a voter without data.
-    Damaged(MemberId),
-    /// See [`Fence::Called`].
+    /// See [`Rights::Forgotten`].
+    Forgotten,
+    /// See [`Rights::Called`].
     Called(MemberId),
-    /// See [`Fence::Recovered`].
+    /// See [`Rights::Recovered`].
     Recovered(MemberId),
 }
 
@@ -56,11 +56,10 @@ impl std::fmt::Display for Wait {
                  members that have them; start those members, and check that this one's volume \
                  is mounted. If the entries are lost, run etcdctl cluster resume",
             ),
-            Wait::Damaged(peer) => write!(
-                f,
-                "member {peer:x} is too damaged to tell which writes it has acknowledged, so the \
-                 votes of members without data do not count; start all members, and check that \
-                 their volumes are mounted. If their data is lost, run etcdctl cluster resume"
+            Wait::Forgotten => f.write_str(
+                "this member has run before but started without its data, so it helps to elect no \
+                 leader; check that its volume is mounted, and start the other members. If too \
+                 few of them still have their data, run etcdctl cluster resume",
             ),
             Wait::Called(leader) => write!(
                 f,
@@ -85,16 +84,12 @@ impl std::fmt::Display for Wait {
 pub struct WaitState {
     /// The logs of the members that answered at the last review of the floor.
     logs: BTreeMap<MemberId, LogEnd>,
-    /// The log of each Go etcd peer that has recently taken part in an election, and when that
-    /// expires. Such a peer has no status, and counts as empty until it asks for a vote itself.
+    /// The log of each Go etcd peer that has recently asked for a vote, and when that expires. Such
+    /// a peer has no status.
     go_voters: BTreeMap<MemberId, (LogEnd, u64)>,
-    /// The highest floor that a voter reported at the last review. It is never stored or passed on,
-    /// so it lasts only while that voter runs and waits.
-    peer_floor: LogPosition,
     /// The best log that a candidate has shown, and the time from which a worse one replaces it.
     /// Only a member without a member list uses it.
     best_candidate: Option<(LogPosition, u64)>,
-    pub(super) damage: DamageState,
     /// Number of messages from another cluster's leader since the start or the last lifted fence.
     calls: u64,
     /// Number of ticks since the last of those, or since the start.
@@ -106,33 +101,20 @@ pub struct WaitState {
 impl WaitState {
     /// Notes what `message` shows of its sender's log.
     pub(crate) fn on_message(&mut self, cx: Context, message: &Message) {
+        if !matches!(message.kind, MessageType::MsgVote | MessageType::MsgPreVote) {
+            return;
+        }
+
         let until_ms = cx.now_ms + VOTE_REQUEST_ELECTIONS * cx.config.election_timeout_ms();
-        let log = match message.kind {
-            MessageType::MsgApp => return self.damage.on_append(message),
-            MessageType::MsgVote | MessageType::MsgPreVote => {
-                let last = LogPosition { term: message.log_term, index: message.index };
-                if self.best_candidate.is_none_or(|(best, ms)| last >= best || cx.now_ms >= ms) {
-                    self.best_candidate = Some((last, until_ms));
-                }
-                LogEnd::of(last, Lineage::UNKNOWN)
-            }
-            MessageType::MsgVoteResp | MessageType::MsgPreVoteResp => {
-                if let Some((LogEnd::At(_), _)) = self.go_voters.get(&message.from) {
-                    return;
-                }
-                LogEnd::Empty
-            }
-            _ => return,
-        };
+        let last = LogPosition { term: message.log_term, index: message.index };
+        if self.best_candidate.is_none_or(|(best, ms)| last >= best || cx.now_ms >= ms) {
+            self.best_candidate = Some((last, until_ms));
+        }
 
         let is_voter = cx.applied.conf_state().voters.contains(&message.from);
         if is_voter && message.lineage == Lineage::UNKNOWN {
-            self.go_voters.insert(message.from, (log, until_ms));
+            self.go_voters.insert(message.from, (LogEnd::of(last, Lineage::UNKNOWN), until_ms));
         }
-    }
-
-    pub(super) fn has_data(&self, member: MemberId) -> bool {
-        matches!(self.logs.get(&member), Some(LogEnd::At(_)))
     }
 
     /// Collects the logs of this member, of `peers` and of the Go etcd voters.
@@ -149,13 +131,6 @@ impl WaitState {
             self.logs.insert(peer.id(), LogEnd::of(peer.last, peer.lineage()));
         }
         self.logs.insert(cx.member_id, LogEnd::At(cx.raft.last_position()));
-
-        let voters = peers.iter().filter(|peer| peer.voters.contains(&peer.id()));
-        let floors = voters.map(|peer| peer.provenance.floor.position());
-        self.peer_floor = floors.max().unwrap_or_default();
-        if failpoint::mutant!("emptyVoterIgnoresFloor") {
-            self.peer_floor = LogPosition::default();
-        }
     }
 
     /// Returns the best log among those `members` that have answered.
@@ -171,53 +146,18 @@ impl WaitState {
 impl<T> Member<T> {
     /// Returns why this member does not help to elect a leader, if the cluster needs one.
     pub fn wait(&self) -> Option<Wait> {
-        let lacks_entries = || self.best_voter_log() < self.vote_floor();
+        let Provenance { rights, floor, .. } = self.provenance();
 
-        match self.provenance().fence {
-            Fence::Called(leader) => Some(Wait::Called(leader)),
-            Fence::Recovered(peer) => Some(Wait::Recovered(peer)),
-            _ if !self.is_leaderless() => None,
-            _ if let Some(peer) = self.blocking_damaged_voter() => Some(Wait::Damaged(peer)),
-            _ if lacks_entries() => Some(Wait::Entries),
-            Fence::None | Fence::Overridden(_) => None,
+        match *rights {
+            Rights::Called(leader) => Some(Wait::Called(leader)),
+            Rights::Recovered(peer) => Some(Wait::Recovered(peer)),
+            _ if !self.is_leaderless() || self.probation.is_called(context!(self)) => None,
+            Rights::Forgotten => Some(Wait::Forgotten),
+            _ => (self.best_voter_log() < floor.position()).then_some(Wait::Entries),
         }
     }
 
-    /// Returns the position that a log must reach to get this member's vote. An empty member may
-    /// have had any entry, so it observes its peers' floors too.
-    fn vote_floor(&self) -> LogPosition {
-        let own = self.provenance().floor.position();
-
-        if self.is_empty() { own.max(self.floor_of_empty_voters()) } else { own }
-    }
-
-    /// Returns the position that a log must reach to be elected with the help of an empty voter.
-    fn floor_of_empty_voters(&self) -> LogPosition {
-        let peer_floor = self.wait_state.peer_floor;
-
-        if self.damaged_voter().is_none() {
-            peer_floor
-        } else if self.has_witness_of_each_commit() {
-            peer_floor.max(self.best_voter_log())
-        } else {
-            UNREACHABLE_FLOOR
-        }
-    }
-
-    /// Returns whether `message` is a vote that must not count: this member's log may be below a
-    /// voter's floor, and the sender is not known to have any data. That sender may run Go etcd, or
-    /// have no member list with which to ask for the floors itself.
-    pub(crate) fn is_empty_vote(&self, message: &Message) -> bool {
-        let is_vote =
-            matches!(message.kind, MessageType::MsgVoteResp | MessageType::MsgPreVoteResp);
-        if !is_vote || message.reject || self.wait_state.has_data(message.from) {
-            return false;
-        }
-
-        self.raft.last_position() < self.floor_of_empty_voters()
-    }
-
-    pub(super) fn is_quorum_running(&self) -> bool {
+    fn is_quorum_running(&self) -> bool {
         // A voter without a member list opens no stream, and so does not count as connected.
         let is_running = |id: &&MemberId| {
             **id == self.member_id
@@ -229,12 +169,8 @@ impl<T> Member<T> {
         voters.iter().filter(is_running).count() > voters.len() / 2
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         LogEnd::of(self.raft.last_position(), self.provenance().history.lineage) == LogEnd::Empty
-    }
-
-    fn is_fenced(&self) -> bool {
-        matches!(self.provenance().fence, Fence::Called(_) | Fence::Recovered(_))
     }
 
     fn best_voter_log(&self) -> LogPosition {
@@ -253,14 +189,14 @@ impl<T> Member<T> {
 
         // A real leader calls at every tick. Its fence must outlast an outage of its cluster.
         let was_stray = self.wait_state.calls < self.config.election_ticks;
-        let is_obsolete = match self.provenance().fence {
-            Fence::Called(_) => has_listened && was_stray,
-            Fence::Recovered(peer) => !self.provenance().members.contains_key(&peer),
-            Fence::None | Fence::Overridden(_) => false,
+        let is_obsolete = match self.provenance().rights {
+            Rights::Called(_) => has_listened && was_stray,
+            Rights::Recovered(peer) => !self.provenance().members.contains_key(&peer),
+            _ => false,
         };
         if is_obsolete {
             self.wait_state.calls = 0;
-            self.set_fence(Fence::None);
+            self.lift_fence();
         }
 
         let wait = self.wait();
@@ -337,40 +273,58 @@ impl<T> Member<T> {
         self.provenance_state.save(&mut self.out.wal_tasks);
     }
 
-    /// Tells raft which logs this member may vote for, and which leaders it may confirm. An
-    /// empty member votes for none until it has asked its peers for their floors.
+    /// Tells raft which logs this member may vote for, and which leaders it may confirm.
     pub(crate) fn update_vote_floor(&mut self) {
-        let is_blind = self.is_empty()
-            && !self.comparison.has_fetched()
-            && self.applied.conf_state().voters.len() > 1;
+        let may_vote = match self.provenance().rights {
+            Rights::Full | Rights::Overridden(_) => true,
+            // Two empty members must not elect each other beside one that has been recovered.
+            Rights::Unproven => self.comparison.has_fetched() || !self.has_peers(),
+            Rights::Forgotten | Rights::Called(_) | Rights::Recovered(_) => false,
+        };
 
-        let floor =
-            if self.is_fenced() || is_blind { UNREACHABLE_FLOOR } else { self.vote_floor() };
+        let floor = if may_vote { self.provenance().floor.position() } else { UNREACHABLE_FLOOR };
         self.raft.set_vote_floor(floor);
         self.raft.set_forgotten_term(self.provenance().floor.lost().term);
+    }
+
+    /// Changes and saves the voting rights.
+    pub(crate) fn set_rights(&mut self, rights: Rights) {
+        if rights.is_fenced() && failpoint::mutant!("rivalIgnored") {
+            return;
+        }
+
+        let was_fenced = self.provenance().rights.is_fenced();
+        self.provenance_state.provenance.rights.change_to(rights);
+        self.provenance_state.save(&mut self.out.wal_tasks);
+        self.update_vote_floor();
+
+        if rights.is_fenced() {
+            self.raft.step_down();
+        } else if was_fenced {
+            tracing::warn!("this member takes part in its cluster again");
+        }
     }
 
     // ---- Fences ----
 
     /// Updates the fence from a peer's `message`. Returns whether the message must be dropped.
     pub(crate) fn fence_message(&mut self, message: &Message) -> bool {
-        let fence = self.provenance().fence;
-
         // The transport admits only messages with this cluster's ID.
-        if fence == Fence::Recovered(message.from) {
-            self.set_fence(Fence::None);
+        if self.provenance().rights == Rights::Recovered(message.from) {
+            self.lift_fence();
         }
 
         // A follower can seem to be alone while it replays the log from its beginning.
-        let is_alone =
-            self.is_single_member() && (self.leader_term.is_some() || fence != Fence::None);
+        let rights = self.provenance().rights;
+        let has_led = self.leader_term.is_some() || rights != Rights::Full;
+        let is_alone = self.is_single_member() && has_led && !rights.began_empty();
         if !is_alone || !is_from_leader(message) {
-            return self.is_fenced();
+            return rights.is_fenced();
         }
 
-        match fence {
-            Fence::None if !self.is_accident(message) => return false,
-            Fence::None => self.set_fence(Fence::Called(message.from)),
+        match rights {
+            Rights::Full if !self.is_accident(message) => return false,
+            Rights::Full => self.set_rights(Rights::Called(message.from)),
             _ => {}
         }
         self.wait_state.calls += 1;
@@ -401,35 +355,22 @@ impl<T> Member<T> {
     pub(crate) fn review_fence(&mut self, responses: &BTreeMap<MemberId, PeerStatus>) {
         for (id, response) in responses {
             let PeerStatus::Running(peer) = response else { continue };
-            let fence = self.provenance().fence;
-            let concerns_peer = [Fence::Recovered(*id), Fence::Overridden(*id)].contains(&fence);
+            let rights = self.provenance().rights;
+            let concerns_peer = [Rights::Recovered(*id), Rights::Overridden(*id)].contains(&rights);
 
             let expected = Identity { member_id: *id, cluster_id: self.cluster_id };
             let is_recovered = peer.succeeds(expected, &self.provenance().history);
 
             if concerns_peer && peer.provenance.identity == expected {
-                self.set_fence(Fence::None);
-            } else if is_recovered && !concerns_peer && !self.is_fenced() {
-                self.set_fence(Fence::Recovered(*id));
+                self.lift_fence();
+            } else if is_recovered && !concerns_peer && !rights.is_fenced() {
+                self.set_rights(Rights::Recovered(*id));
             }
         }
     }
 
-    fn set_fence(&mut self, fence: Fence) {
-        if failpoint::mutant!("rivalIgnored") {
-            return;
-        }
-
-        let was_fenced = self.is_fenced();
-        self.provenance_state.provenance.fence = fence;
-        self.provenance_state.save(&mut self.out.wal_tasks);
-        self.update_vote_floor();
-
-        if self.is_fenced() {
-            self.raft.step_down();
-        } else if was_fenced {
-            tracing::warn!("this member takes part in its cluster again");
-        }
+    fn lift_fence(&mut self) {
+        self.set_rights(if self.is_empty() { Rights::Unproven } else { Rights::Full });
     }
 
     // ---- The operator ----
@@ -464,12 +405,18 @@ impl<T> Member<T> {
                 .into());
         }
 
-        if let Wait::Called(peer) | Wait::Recovered(peer) = wait {
-            self.set_fence(Fence::Overridden(peer));
+        let has_lowered_floor = self.provenance_state.provenance.floor.lower_to(best_log);
+        match wait {
+            Wait::Entries => {}
+            Wait::Called(peer) | Wait::Recovered(peer) => self.set_rights(Rights::Overridden(peer)),
+            Wait::Forgotten => {
+                // Two empty members must not outvote the one that has data.
+                self.provenance_state.provenance.floor.raise(best_log);
+                self.set_rights(Rights::Full);
+            }
         }
 
-        let has_given_up = self.give_up_damaged_voters();
-        if self.provenance_state.provenance.floor.lower_to(best_log) || has_given_up {
+        if has_lowered_floor || wait == Wait::Forgotten {
             self.report_loss(best_log, "an operator has run etcdctl cluster resume");
             self.update_vote_floor();
         }

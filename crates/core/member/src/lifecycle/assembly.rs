@@ -4,6 +4,7 @@ use super::boot::{BootConfig, Opened, identity};
 use super::phase::Phase;
 use crate::consensus::apply::ApplyQueue;
 use crate::consensus::catch_up::CatchUp;
+use crate::consensus::probation::Probation;
 use crate::context::context;
 use crate::event_loop::Effects;
 use crate::integrity::lineage::ProvenanceState;
@@ -174,6 +175,7 @@ pub(super) fn assemble<T>(
         raft,
         leader_term: None,
         lost_commit: None,
+        probation: Probation::new(provenance.rights),
         provenance_state: ProvenanceState::new(provenance),
         leadership: Default::default(),
         health: Default::default(),

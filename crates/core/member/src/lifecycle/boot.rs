@@ -20,7 +20,7 @@ use crate::recovery::force;
 use crate::repair::{self, Rebuild, Restart, RestartCause};
 use crate::telemetry::events;
 use crate::text::hex;
-use crate::{Action, Config, Fatal, Fit, Layout, Member, Provenance, WalWriter};
+use crate::{Action, Config, Fatal, Fit, Layout, LogEnd, Member, Provenance, Rights, WalWriter};
 use api::pb::etcdserverpb::Metadata;
 use api::{ClusterId, Identity, Lineage, LogIndex, MemberId};
 use bytes::Bytes;
@@ -384,6 +384,12 @@ fn open(boot: &BootConfig, inspection: Inspection, decision: Decision) -> Result
     // Go etcd leaves no provenance, so its empty WAL may have been meant to bootstrap a cluster.
     if is_empty && (provenance.history.lineage == Lineage::EMPTY || stored.is_none()) {
         retry_bootstrap(boot, &mut wal, &mut replay)?;
+    }
+
+    // The files may come from Go etcd, or from an earlier release.
+    let end = LogEnd::of(replay.last_position(&snapshot), provenance.history.lineage);
+    if end == LogEnd::Empty && provenance.rights == Rights::Full {
+        provenance.rights.change_to(Rights::Unproven);
     }
 
     apply_force_flag(boot, &mut store, &mut wal, &mut replay, &mut provenance)?;

@@ -3,7 +3,7 @@
 use super::boot::{BootConfig, Opened, identity};
 use crate::membership::changes::conf_change;
 use crate::repair::Restart;
-use crate::{Fatal, Layout, Provenance};
+use crate::{Fatal, Layout, Provenance, Rights};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{ConfChangeKind, Entry, EntryKind, HardState};
 use api::{ClusterId, Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
@@ -84,6 +84,8 @@ pub struct Joined {
     /// The end of its peers' logs. An earlier process with the same ID may have acknowledged
     /// entries up to there before it lost its disk.
     pub vote_floor: LogPosition,
+    /// Whether the cluster lists this member as having run.
+    pub has_run: bool,
 }
 
 pub(super) fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
@@ -112,6 +114,7 @@ pub(super) fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, F
     // bootstrap a cluster or to join one.
     let identity = Identity { member_id: initial.id, cluster_id: initial.cluster_id };
     let mut provenance = Provenance::new(identity, Lineage::EMPTY);
+    provenance.rights = if boot.joined.has_run { Rights::Forgotten } else { Rights::Unproven };
     if initial.members.is_empty() {
         provenance.history.lineage = boot.joined.lineage;
         provenance.floor.raise(boot.joined.vote_floor);

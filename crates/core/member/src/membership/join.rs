@@ -291,7 +291,7 @@ impl std::fmt::Display for Obstacle {
     }
 }
 
-/// Returns whether a member has published its attributes, which it does at its first start.
+/// Returns whether a member has published its attributes, which it does once it first has data.
 pub fn has_started(member: &pb::Member) -> bool {
     !member.client_ur_ls.is_empty()
 }
@@ -326,7 +326,7 @@ pub fn join_restored_peers(initial: &InitialCluster, peers: &[MemberStatus]) -> 
     let restored = members.filter(|peer| has_initial_data(peer.lineage()));
 
     let newest = restored.max_by_key(|peer| peer.last)?;
-    Some(Joined { lineage: newest.lineage(), vote_floor: newest.applied })
+    Some(Joined { lineage: newest.lineage(), vote_floor: newest.applied, has_run: false })
 }
 
 /// Returns whether a history is known to have started with data that is not in its log.
@@ -639,7 +639,7 @@ impl Joiner {
         let ends =
             statuses.map(|status| if view.has_quorum { status.applied } else { status.last });
         let vote_floor = ends.max().unwrap_or_default();
-        Step::Start(id, view, Joined { lineage, vote_floor })
+        Step::Start(id, view, Joined { lineage, vote_floor, has_run: false })
     }
 
     /// Returns why the members of `view` could not reach this machine. It would then remain a

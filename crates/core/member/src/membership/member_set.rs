@@ -15,6 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use store::{ChangeContext, Store};
 use wal::{Replay, WalSnapshot};
 
+/// Returns whether `entry` changes the membership.
+pub(crate) fn is_membership_change(entry: &Entry) -> bool {
+    entry.kind != EntryKind::Normal
+}
+
 /// The membership obtained by replaying conf changes. `members` maps each ID to whether it is a
 /// learner.
 #[derive(Clone)]
@@ -76,7 +81,7 @@ impl MemberSet {
         self.members.values().filter(|is_learner| !**is_learner).count()
     }
 
-    fn conf_state(&self) -> ConfState {
+    pub fn conf_state(&self) -> ConfState {
         let ids = |learner| {
             self.members
                 .iter()

@@ -180,7 +180,7 @@ impl<T> Member<T> {
     /// Proposes the attributes as soon as a leader is known, and again until they are applied.
     pub(crate) fn publish_attributes_if_due(&mut self) {
         let is_due = !self.versions.published && self.now_ms >= self.versions.next_publish_ms;
-        if is_due && self.raft.leader() != MemberId::NONE {
+        if is_due && self.raft.leader() != MemberId::NONE && self.may_publish() {
             // A proposal can be lost while the streams connect, and a duplicate is harmless.
             self.versions.next_publish_ms = self.now_ms + self.config.election_timeout_ms();
             self.publish_attributes();
@@ -188,6 +188,9 @@ impl<T> Member<T> {
     }
 
     pub(crate) fn publish_attributes(&mut self) {
+        if !self.may_publish() {
+            return;
+        }
         failpoint::point!("beforePublishing");
 
         let attributes = membershippb::Attributes {

@@ -78,6 +78,8 @@ pub struct WalSynced {
     /// A raft snapshot from the leader that is now durable in the WAL. Its database must be
     /// installed before the local raft node processes `msgs_after_append`.
     pub received_snapshot: Option<SnapshotMetadata>,
+    /// The voting rights in the last `WalTask::Provenance`.
+    pub stored_rights: Option<crate::Rights>,
     /// Whether a `WalTask::Retire` has taken its segment out of use.
     pub has_retired_segment: bool,
     /// Whether the WAL has space for more data. False if the disk is full and the current segment
@@ -169,6 +171,7 @@ impl WalWriter {
 
                 // The WAL comes first, so that a copy of it never names an outdated lineage.
                 self.wal.set_lineage(provenance.history.lineage)?;
+                self.result.stored_rights = Some(provenance.rights);
                 self.unsaved_provenance = Some(provenance);
                 self.try_save_provenance()
             }

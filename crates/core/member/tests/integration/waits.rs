@@ -1,12 +1,13 @@
 //! Tests when a member withholds its vote, and what ends that.
 
+use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
-use api::{Lineage, LogIndex, LogPosition, MemberId, Term};
+use api::{LogIndex, LogPosition, MemberId, Term};
 use disk::{SimDisk, SimOptions};
 use driver::Driver;
 use member::repair::{Order, OrderKind};
 use member::status::{MemberStatus, PeerStatus};
-use member::{BootConfig, InitialCluster, Input, Joined, Wait};
+use member::{Action, BootConfig, InitialCluster, Input, Joined, PeerView, Wait};
 
 const TICK_MS: u64 = 100;
 
@@ -73,7 +74,7 @@ fn entries_of_a_learner_are_not_given_up_while_it_restarts() {
 }
 
 #[test]
-fn empty_member_campaigns_only_after_it_has_asked_for_its_peers_floors() {
+fn empty_member_campaigns_only_after_it_has_looked_for_a_recovered_peer() {
     let mut driver = boot(&[1, 2, 3]);
     let has_campaigned = |driver: &mut Driver| {
         lasting_wait(driver);
@@ -98,13 +99,6 @@ fn append(driver: &mut Driver, term: u64) {
     lasting_wait(driver);
 }
 
-fn boot_with_data(members: &[u64]) -> Driver {
-    let mut driver = boot(members);
-    report(&mut driver, &[]);
-    append(&mut driver, 2);
-    driver
-}
-
 /// Runs `etcdctl cluster resume`, and returns whether it has succeeded.
 fn resume(driver: &mut Driver) -> bool {
     let order = Some(Order { member: driver.member.identity(), kind: OrderKind::Resume });
@@ -113,184 +107,77 @@ fn resume(driver: &mut Driver) -> bool {
     driver.take_response("resume").unwrap().is_ok()
 }
 
-/// Reports that member 2 is being repaired, and that `peers` run.
-fn report_damage(driver: &mut Driver, peers: &[&MemberStatus]) {
-    let damaged = (MemberId(2), PeerStatus::Repairing { secret_hash: [0; 32] });
-    driver.handle(Input::Statuses(peers.iter().map(response).chain([damaged]).collect()));
+/// Returns a member list in which the voters 1 to 3 have all run.
+fn view_with_all_started() -> PeerView {
+    let client_ur_ls = vec!["http://client".to_owned()];
+    let member = |id| pb::Member { id, client_ur_ls: client_ur_ls.clone(), ..Default::default() };
+    PeerView { members: [1, 2, 3].map(member).into(), has_unapplied_change: false }
 }
 
-/// Returns the status of member 3 after it has rejoined without its data.
-fn empty_peer(driver: &Driver) -> MemberStatus {
-    let mut status = MemberStatus::default();
-    status.provenance.identity = peer(driver, 3).provenance.identity;
-    status
-}
-
-/// Lets `voters` grant the member's next pre-vote, and returns whether that has made a quorum.
-fn wins_pre_vote(driver: &mut Driver, voters: &[u64]) -> bool {
-    let find = |driver: &Driver, kind| driver.messages.iter().find(|m| m.kind == kind).cloned();
+/// Lets member 2, whose log ends at `index`, ask for a pre-vote. Returns whether it is granted.
+fn grants_pre_vote(driver: &mut Driver, index: u64) -> bool {
+    let request = from_leader(MessageType::MsgPreVote, 3);
     driver.messages.clear();
-    lasting_wait(driver);
-
-    let request = find(driver, MessageType::MsgPreVote).expect("the member campaigns");
-    for voter in voters {
-        let vote = from_leader(MessageType::MsgPreVoteResp, request.term.0);
-        driver.handle(Input::raft(Message { from: MemberId(*voter), ..vote }));
-    }
+    driver.handle(Input::raft(Message { log_term: Term(2), index: LogIndex(index), ..request }));
     driver.run();
-    find(driver, MessageType::MsgVote).is_some()
+
+    let response = driver.messages.iter().find(|m| m.kind == MessageType::MsgPreVoteResp);
+    !response.expect("the member responds").reject
 }
 
 #[test]
-fn empty_vote_does_not_count_beside_a_damaged_voter_until_an_operator_resumes() {
-    let mut driver = boot_with_data(&[1, 2, 3]);
-    let empty = empty_peer(&driver);
-    report_damage(&mut driver, &[]);
-    assert_eq!(driver.member.wait(), None, "no quorum runs");
-
-    // The damaged member has exited.
-    report(&mut driver, &[&empty]);
-    assert!(!wins_pre_vote(&mut driver, &[3]));
-    assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
-
-    assert!(resume(&mut driver));
-    assert!(driver.member.peer_status().has_just_accepted_damage);
-    report_damage(&mut driver, &[&empty]);
-    assert!(wins_pre_vote(&mut driver, &[3]));
-    assert!(!driver.member.peer_status().has_just_accepted_damage);
-}
-
-#[test]
-fn empty_member_waits_beside_a_damaged_voter_and_one_with_data() {
+fn empty_member_votes_for_no_candidate_whose_member_list_it_cannot_fetch() {
     let mut driver = boot(&[1, 2, 3]);
-    let last = LogPosition { term: Term(2), index: LogIndex(4) };
-    let lagging = MemberStatus { last, ..peer(&driver, 3) };
-    report_damage(&mut driver, &[&lagging]);
+    let view = driver.peer_view.take();
+    assert!(!grants_pre_vote(&mut driver, 9));
 
-    assert_eq!(lasting_wait(&mut driver), Some(Wait::Damaged(MemberId(2))));
+    driver.peer_view = view;
+    assert!(grants_pre_vote(&mut driver, 9));
 }
 
 #[test]
-fn removed_peer_is_not_taken_for_one_that_has_forgotten_its_membership() {
+fn member_that_knows_that_it_has_run_helps_no_candidate_that_does_not_know() {
     let mut driver = boot(&[1, 2, 3]);
-    let last = LogPosition { term: Term(2), index: LogIndex(9) };
-    let voters = [MemberId(1), MemberId(3)].into();
-    let mut removed = MemberStatus { last, applied: last, voters, ..peer(&driver, 2) };
-    removed.provenance.floor.raise(LogPosition { index: LogIndex(10), ..last });
-    report(&mut driver, &[&removed]);
-
-    assert!(driver.member.provenance().damaged_voters.is_empty());
-}
-
-#[test]
-fn vote_of_a_member_with_data_counts_beside_a_damaged_voter() {
-    let mut driver = boot_with_data(&[1, 2, 3]);
-    let healthy = peer(&driver, 3);
-    report_damage(&mut driver, &[&healthy]);
-
-    assert_eq!(driver.member.wait(), None);
-    assert!(wins_pre_vote(&mut driver, &[3]));
-}
-
-#[test]
-fn vote_of_go_etcd_counts_beside_a_damaged_voter_once_it_has_shown_its_log() {
-    let mut driver = boot_with_data(&[1, 2, 3]);
-    report_damage(&mut driver, &[]);
-    assert!(!wins_pre_vote(&mut driver, &[3]));
-    report_damage(&mut driver, &[]);
-    assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
-
-    driver.handle(Input::raft(Message {
-        from: MemberId(3),
-        log_term: Term(2),
-        index: LogIndex(4),
-        lineage: Lineage::UNKNOWN,
-        ..from_leader(MessageType::MsgPreVote, 3)
-    }));
-    report_damage(&mut driver, &[]);
-    assert!(wins_pre_vote(&mut driver, &[3]));
-}
-
-#[test]
-fn empty_vote_counts_if_every_quorum_includes_a_voter_with_data() {
-    let mut driver = boot_with_data(&[1, 2, 3, 4]);
-    let empty = empty_peer(&driver);
-    let healthy = peer(&driver, 4);
-    report_damage(&mut driver, &[&empty, &healthy]);
-
-    assert_eq!(driver.member.wait(), None);
-    assert!(wins_pre_vote(&mut driver, &[3, 4]));
-
-    // The others may have committed a change that gives them a quorum of their own.
-    let kind = ConfChangeKind::RemoveNode;
-    let remove = ConfChange { id: 1, kind, node_id: MemberId(4), context: Default::default() };
-    let entry = Entry { term: Term(9), index: LogIndex(6), ..Entry::default() };
-    driver.handle(Input::raft(Message {
-        log_term: Term(2),
-        index: LogIndex(5),
-        entries: vec![Entry { kind: EntryKind::ConfChange, data: remove.encode().into(), ..entry }],
-        ..from_leader(MessageType::MsgApp, 9)
-    }));
-    assert!(!wins_pre_vote(&mut driver, &[3, 4]));
-}
-
-#[test]
-fn empty_vote_does_not_count_if_an_absent_voter_may_have_the_last_writes() {
-    let mut driver = boot_with_data(&[1, 2, 3, 4, 5]);
-    let empty = empty_peer(&driver);
-    let healthy = peer(&driver, 4);
-    report_damage(&mut driver, &[&empty, &healthy]);
-
-    assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
-    assert!(!wins_pre_vote(&mut driver, &[3, 4]));
-}
-
-#[test]
-fn follower_remembers_a_damaged_voter_until_it_has_caught_up() {
-    let mut driver = boot_with_data(&[1, 2, 3]);
-    let is_remembered = |driver: &mut Driver, kind, index, commit| {
-        driver.handle(Input::raft(Message {
-            from: MemberId(3),
-            log_term: Term(2),
-            index: LogIndex(index),
-            commit: LogIndex(commit),
-            ..from_leader(kind, 3)
-        }));
-        report(driver, &[]);
-        !driver.member.provenance().damaged_voters.is_empty()
-    };
-    report_damage(&mut driver, &[]);
-
-    assert!(is_remembered(&mut driver, MessageType::MsgHeartbeat, 0, 4));
-    assert!(is_remembered(&mut driver, MessageType::MsgApp, 5, 5));
-
-    driver.handle(Input::raft(Message {
-        from: MemberId(3),
-        log_term: Term(2),
-        index: LogIndex(4),
-        commit: LogIndex(5),
-        entries: vec![Entry { term: Term(2), index: LogIndex(5), ..Entry::default() }],
-        ..from_leader(MessageType::MsgApp, 3)
-    }));
-    assert!(!is_remembered(&mut driver, MessageType::MsgHeartbeat, 0, 5));
-}
-
-#[test]
-fn resume_at_a_peer_applies_only_until_the_next_leader() {
-    let mut driver = boot_with_data(&[1, 2, 3]);
-    let empty = empty_peer(&driver);
-    let resumed = MemberStatus { has_just_accepted_damage: true, ..empty.clone() };
-    report_damage(&mut driver, &[&resumed]);
-    report_damage(&mut driver, &[&empty]);
-    assert_eq!(driver.member.wait(), None);
-    assert!(!driver.member.peer_status().has_just_accepted_damage, "it is not passed on");
-
-    driver.handle(Input::raft(from_leader(MessageType::MsgApp, 3)));
     report(&mut driver, &[]);
-    lasting_wait(&mut driver);
+    driver.peer_view = Some(view_with_all_started());
+    assert!(!grants_pre_vote(&mut driver, 9));
 
-    report_damage(&mut driver, &[&empty]);
-    assert_eq!(driver.member.wait(), Some(Wait::Damaged(MemberId(2))));
+    driver.peer_view.as_mut().unwrap().members[0].client_ur_ls.clear();
+    assert!(!grants_pre_vote(&mut driver, 9));
+    assert_eq!(lasting_wait(&mut driver), Some(Wait::Forgotten));
+    assert!(!driver.messages.iter().any(|message| message.kind == MessageType::MsgPreVote));
+}
+
+#[test]
+fn resumed_member_votes_only_for_the_best_running_log() {
+    let mut driver = boot(&[1, 2, 3]);
+    driver.peer_view = Some(view_with_all_started());
+    assert!(!grants_pre_vote(&mut driver, 5));
+    assert_eq!(lasting_wait(&mut driver), Some(Wait::Forgotten));
+    assert!(!resume(&mut driver), "no quorum runs");
+
+    let last = LogPosition { term: Term(2), index: LogIndex(9) };
+    let best = MemberStatus { last, ..peer(&driver, 3) };
+    report(&mut driver, &[&best]);
+    assert!(resume(&mut driver));
+
+    assert_eq!(driver.member.stats().counters.actions.get(Action::AcceptLoss), 1);
+    assert!(!grants_pre_vote(&mut driver, 5));
+    assert!(grants_pre_vote(&mut driver, 9));
+}
+
+#[test]
+fn wiped_member_follows_a_leader_that_keeps_its_quorum_without_it() {
+    let mut driver = boot(&[1, 2, 3]);
+    driver.peer_view = Some(view_with_all_started());
+
+    for elapsed_ms in (0..=3000).step_by(TICK_MS as usize) {
+        assert_eq!(driver.member.leader(), MemberId::NONE, "after {elapsed_ms} ms");
+        driver.handle(Input::raft(from_leader(MessageType::MsgHeartbeat, 2)));
+        driver.advance(TICK_MS);
+        assert_eq!(driver.member.wait(), None, "after {elapsed_ms} ms");
+    }
+    assert_eq!(driver.member.leader(), MemberId(2));
 }
 
 #[test]
@@ -316,7 +203,12 @@ fn resume_ends_the_wait_of_a_member_that_has_no_member_list() {
 /// Without pre-vote, the candidate would otherwise gain only one term per election timeout.
 #[test]
 fn member_that_may_not_campaign_tells_its_term_to_an_outdated_candidate() {
-    let mut driver = boot(&[1, 2, 3]);
+    let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
+    let initial = Ok(InitialCluster { members: Vec::new(), ..driver::initial_cluster(&[1, 2]) });
+    let vote_floor = LogPosition { term: Term(50), index: LogIndex(9) };
+    let joined = Joined { vote_floor, ..Joined::default() };
+    let config = BootConfig { initial, joined, ..driver::boot_config(disk.shared()) };
+    let mut driver = Driver::boot(config).unwrap();
     append(&mut driver, 50);
     driver.messages.clear();
 
@@ -367,6 +259,8 @@ fn peer_that_was_recovered_twice_fences_until_it_is_back() {
 #[test]
 fn lost_publish_is_repeated_after_an_election_timeout() {
     let mut driver = boot(&[1, 2, 3]);
+    append(&mut driver, 2);
+    driver.messages.clear();
 
     for _ in 0..1500 / TICK_MS {
         driver.handle(Input::raft(from_leader(MessageType::MsgHeartbeat, 2)));

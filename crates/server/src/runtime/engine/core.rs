@@ -460,6 +460,7 @@ impl Core {
                 Output::Audit(records) => audit(&self.shared, records),
                 Output::FetchVersions => self.forwarder.fetch_versions(),
                 Output::FetchStatuses => self.forwarder.fetch_statuses(),
+                Output::FetchView(peer) => self.forwarder.fetch_view(peer, self.peers.urls(peer)),
                 Output::Removed => self.on_removed(),
                 Output::Forward(attempt) => self.forwarder.forward(attempt),
             }

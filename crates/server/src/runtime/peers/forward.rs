@@ -9,7 +9,7 @@ use crate::runtime::state::members::DialedMembers;
 use api::pb::etcdserverpb as pb;
 use api::{LeaseId, MemberId};
 use member::status::PeerStatus;
-use member::{Fatal, ForwardAttempt, Input, Outcome, Principal, Request, Response};
+use member::{Fatal, ForwardAttempt, Input, Outcome, PeerView, Principal, Request, Response};
 use rafthttp::{Connector, MemberInfo, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +25,8 @@ enum Job {
     Versions,
     /// Fetch the peers' statuses and send them to the core thread.
     Statuses,
+    /// Fetch the view of the peer at these URLs and send it to the core thread.
+    View(MemberId, Vec<Url>),
 }
 
 /// A handle to the thread that forwards requests to the leader.
@@ -63,6 +65,11 @@ impl Forwarder {
     /// Starts to fetch the peers' statuses.
     pub fn fetch_statuses(&self) {
         let _ = self.jobs.send(Job::Statuses);
+    }
+
+    /// Starts to fetch the view of the `peer` at `urls`.
+    pub fn fetch_view(&self, peer: MemberId, urls: Vec<Url>) {
+        let _ = self.jobs.send(Job::View(peer, urls));
     }
 
     /// Starts to fetch the members' versions.
@@ -172,6 +179,33 @@ async fn statuses(cluster: &DialedMembers, client: &PeerClient) -> BTreeMap<Memb
     statuses.collect()
 }
 
+/// Fetches the view of the peer at `url`. The status comes first, because a membership change that
+/// is applied meanwhile must show in one of the two.
+async fn view(client: &PeerClient, url: &Url) -> Result<PeerView, PeerError> {
+    let status = status(client, url).await?.and_then(PeerStatus::into_running);
+    let (_, members) = rafthttp::members(client, url).await?;
+
+    Ok(PeerView {
+        members: members.into_iter().map(member).collect(),
+        has_unapplied_change: status.is_some_and(|status| status.has_unapplied_change),
+    })
+}
+
+/// Returns the view from the first of a peer's `urls` that responds.
+async fn first_view(client: &PeerClient, urls: &[Url]) -> Option<PeerView> {
+    for url in urls {
+        match view(client, url).await {
+            Ok(view) => return Some(view),
+            Err(error) => tracing::warn!(
+                %url,
+                %error,
+                "failed to fetch a peer's member list, without which an empty member cannot vote for it"
+            ),
+        }
+    }
+    None
+}
+
 /// What the tasks of the forwarding thread share.
 #[derive(Clone)]
 pub struct Sender {
@@ -199,6 +233,11 @@ impl Sender {
                 Job::Statuses => {
                     tokio::spawn(async move {
                         this.send(Input::Statuses(statuses(&this.cluster, &this.client).await));
+                    });
+                }
+                Job::View(peer, urls) => {
+                    tokio::spawn(async move {
+                        this.send(Input::View(peer, first_view(&this.client, &urls).await));
                     });
                 }
                 Job::Versions => {

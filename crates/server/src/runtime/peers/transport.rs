@@ -258,6 +258,11 @@ impl Peers {
         self.known = current;
     }
 
+    /// Returns the URLs of a peer, which may be known only from its own requests.
+    pub fn urls(&self, id: MemberId) -> Vec<rafthttp::Url> {
+        self.transport.as_ref().map(|transport| transport.urls(id)).unwrap_or_default()
+    }
+
     /// Returns a counter that grows while a long transfer to this member arrives or is saved.
     pub fn bulk_received(&self) -> u64 {
         let received = self.transport.as_ref().map_or(0, Transport::bulk_received);

@@ -255,8 +255,19 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
     peers.check_versions(&cluster, id)?;
     cluster.check_learners(config)?;
 
+    let has_run = cluster.has_run(id);
+    if has_run {
+        tracing::warn!(
+            "local-member-id" = format!("{id:x}"),
+            "data-dir" = %config.data_path().display(),
+            "rejoining under an existing member ID without its data; this member helps to elect no \
+             leader until one has caught it up"
+        );
+    }
+
     Ok(Bootstrap {
         initial: InitialCluster { cluster_id: cluster.id, id, members: Vec::new() },
+        joined: Joined { has_run, ..Joined::default() },
         remotes: cluster.members,
         ..Bootstrap::default()
     })

@@ -228,7 +228,7 @@ impl Cluster {
         let (member, wal) = boot_with(&disk, initial_members, self.now_ms, config).unwrap();
         self.nodes.insert(id, Node::new(disk, member, wal));
 
-        // An empty member votes only once it has tried to fetch its peers' statuses.
+        // An empty member campaigns only once it has tried to fetch its peers' statuses.
         self.handle(id, Input::Statuses(BTreeMap::new()));
     }
 
@@ -272,13 +272,14 @@ impl Cluster {
             let effects = node.member.step(now_ms).unwrap();
             messages.extend(effects.messages);
             node.wal_backlog.extend(effects.wal_tasks);
+            let has_fetched = effects.outputs.iter().any(|o| matches!(o, Output::FetchView(_)));
             for output in effects.outputs {
                 self.record(id, output);
             }
 
             let has_synced = self.sync_wal(id);
             let has_applied = self.run_apply_job(id);
-            if !has_synced && !has_applied {
+            if !has_synced && !has_applied && !has_fetched {
                 return messages;
             }
         }
@@ -302,6 +303,10 @@ impl Cluster {
             Output::Removed => node.removed = true,
             Output::Tokens(member::TokenChange::AllInvalidated) => {
                 self.tokens_dropped.insert(id);
+            }
+            Output::FetchView(peer) => {
+                let view = self.nodes.get(&peer.0).map(|peer| peer.member.peer_view());
+                self.handle(id, Input::View(peer, view));
             }
             Output::FetchVersions => self.version_fetches += 1,
             Output::SendSnapshot { message, applied } => {

@@ -5,6 +5,7 @@ mod absences;
 mod audit;
 mod auto_membership;
 mod disks;
+mod empty_members;
 mod failover;
 mod formats;
 mod harness;
@@ -835,10 +836,9 @@ fn promotion_waits_one_election_timeout_for_started_learner() {
     let id = added.member.unwrap().id;
     cluster.add(id, &[]);
 
-    // Stall the learner's WAL. It still publishes its name and so counts as started, but it
-    // acknowledges no entries.
-    cluster.stalled.insert(id);
+    // The learner has started, but acknowledges no further entries.
     cluster.advance(1000);
+    cluster.stalled.insert(id);
     for _ in 0..5 {
         cluster.put(leader, "unacknowledged");
     }

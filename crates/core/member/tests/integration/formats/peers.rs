@@ -30,7 +30,7 @@ fn running() -> PeerStatus {
         is_replica: true,
         installed_index: LogIndex(6),
         configured_cluster: None,
-        has_just_accepted_damage: false,
+        has_unapplied_change: false,
         confirmed: LogIndex(0),
     }))
 }

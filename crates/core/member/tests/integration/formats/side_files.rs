@@ -7,7 +7,7 @@ use super::{
 use api::{ClusterId, LogIndex, MemberId};
 use disk::SimDisk;
 use member::repair::{self, KeptFiles, RecoveryPoint, Restart, RestartCause, Resumed};
-use member::{Divergence, Fatal, Fence, Layout, Provenance};
+use member::{Divergence, Fatal, Layout, Provenance, Rights};
 use std::path::Path;
 use store::{Options, Store};
 
@@ -29,13 +29,13 @@ fn disk_with(path: &str, bytes: &[u8]) -> SimDisk {
 
 #[test]
 fn provenance_is_read_and_reproduced() {
-    for (name, fence) in [
-        ("provenance/serving", Fence::None),
-        ("provenance/called", Fence::Called(MemberId(2))),
-        ("provenance/recovered", Fence::Recovered(MemberId(3))),
-        ("provenance/overridden", Fence::Overridden(MemberId(4))),
+    for (name, rights) in [
+        ("provenance/serving", Rights::Full),
+        ("provenance/called", Rights::Called(MemberId(2))),
+        ("provenance/recovered", Rights::Recovered(MemberId(3))),
+        ("provenance/overridden", Rights::Overridden(MemberId(4))),
     ] {
-        let mut expected = Provenance { fence, is_forced: true, ..provenance() };
+        let mut expected = Provenance { rights, is_forced: true, ..provenance() };
         expected.history.forced_at = LogIndex(3);
 
         let disk = disk_with(PROVENANCE, b"");

@@ -111,9 +111,7 @@ impl RemoteCluster {
     /// Returns the ID that the cluster gave to the local member. Every name must have the URLs that
     /// the cluster knows (etcd `ValidateClusterAndAssignIDs`).
     ///
-    /// As in Go etcd, a member that has served may rejoin without its WAL, because that can be the
-    /// only way to regain a quorum. It has forgotten its votes and acknowledgements, so this logs a
-    /// warning.
+    /// As in Go etcd, a member that has served may rejoin without its WAL.
     ///
     /// # Errors
     /// The configured members do not match the cluster. The message is Go etcd's, plus instructions
@@ -142,17 +140,12 @@ impl RemoteCluster {
         let own = own.ok_or_else(|| {
             invalid("no member of the cluster has this member's peer URLs".into())
         })?;
-
-        if !own.client_urls.is_empty() {
-            tracing::warn!(
-                "local-member-id" = format!("{:x}", own.id),
-                "data-dir" = %config.data_path().display(),
-                "rejoining under an existing member ID without its data; writes that only this member and a failed member \
-                 held can be lost; if the cluster has a quorum, remove this member and add it again instead"
-            );
-        }
-
         Ok(own.id)
+    }
+
+    /// Returns whether the member `id` is listed as having run.
+    pub fn has_run(&self, id: MemberId) -> bool {
+        self.members.iter().any(|member| member.id == id && !member.client_urls.is_empty())
     }
 
     /// Returns the configured name whose peer URLs match those of `member`.
