@@ -62,6 +62,7 @@ pub fn boot_config(disk: SharedDisk) -> BootConfig {
         initial: Ok(initial_cluster(&[1])),
         joined: Default::default(),
         force_new_cluster: None,
+        has_running_peer: false,
         now_ms: 0,
         wall_ms: 1_700_000_000_000,
     }

@@ -9,6 +9,7 @@ mod empty_voters;
 mod failover;
 mod learners;
 mod leases;
+mod leftover_force;
 mod membership;
 mod moves;
 mod priority;

@@ -55,6 +55,7 @@ pub fn boot(disk: &SharedDisk, cluster_size: u64, force: bool) -> Result<Driver,
         member: Config { max_request_bytes: 64 << 10, max_txn_ops: 16, ..driver::member_config() },
         initial: Ok(driver::initial_cluster(&ids)),
         force_new_cluster: force.then(|| vec!["http://10.0.0.1:2380".into()]),
+        has_running_peer: false,
         ..driver::boot_config(disk.clone())
     };
 

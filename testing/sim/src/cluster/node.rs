@@ -361,6 +361,7 @@ impl Node {
             }),
             joined: Default::default(),
             force_new_cluster: None,
+            has_running_peer: false,
             now_ms,
             wall_ms: 1_700_000_000_000 + now_ms + skew_ms - plan.wall_clock_skew_ms / 2,
         }

@@ -154,6 +154,7 @@ impl Machine {
             initial: Ok(self.flags.initial.clone().unwrap_or_default()),
             joined: Joined::default(),
             force_new_cluster: self.flags.force_new_cluster.then(|| vec![url(self.number)]),
+            has_running_peer: false,
             now_ms,
             wall_ms: wall_ms(now_ms),
         }

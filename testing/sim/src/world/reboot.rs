@@ -275,6 +275,7 @@ impl World {
             }),
             joined: Default::default(),
             force_new_cluster: None,
+            has_running_peer: false,
             now_ms: self.now_ms,
             wall_ms: 1_700_000_000_000 + self.now_ms,
         }

@@ -51,6 +51,8 @@ pub struct BootConfig {
     /// Set for `--force-new-cluster`. Holds this member's peer URLs, which are used if the stored
     /// membership does not include it.
     pub force_new_cluster: Option<Vec<String>>,
+    /// Whether a member of this cluster has responded at one of [`BootConfig::urls_to_probe`].
+    pub has_running_peer: bool,
     /// Current time of the runtime's monotonic clock, in milliseconds.
     pub now_ms: u64,
     /// Wall-clock time in milliseconds since the Unix epoch.
@@ -61,6 +63,16 @@ impl BootConfig {
     /// Returns the paths of the member's files.
     pub fn layout(&self) -> Layout {
         Layout::new(&self.data_dir, self.wal_dir.as_deref())
+    }
+
+    /// Returns the cluster and its other members' peer URLs, if `--force-new-cluster` is repeated.
+    pub fn urls_to_probe(&self) -> Option<(ClusterId, Vec<String>)> {
+        self.force_new_cluster.as_ref()?;
+        let mut stored = Provenance::load(&self.disk, &self.layout()).ok()??;
+
+        stored.members.remove(&stored.identity.member_id);
+        let urls = stored.members.into_values().flatten().collect();
+        stored.is_forced.then_some((stored.identity.cluster_id, urls))
     }
 
     pub(super) fn files(&self) -> install::Files {
@@ -392,7 +404,16 @@ fn open(boot: &BootConfig, inspection: Inspection, decision: Decision) -> Result
         provenance.rights.change_to(Rights::Unproven);
     }
 
-    apply_force_flag(boot, &mut store, &mut wal, &mut replay, &mut provenance)?;
+    match &boot.force_new_cluster {
+        None => provenance.is_forced = false,
+        Some(peer_urls) if facts.is_forced => {
+            force_new_cluster(boot, peer_urls, &mut store, &mut wal, &mut replay, &mut provenance)?;
+        }
+        Some(_) => tracing::warn!(
+            "ignoring --force-new-cluster, which the previous start had too; remove the flag. \
+             To force a new cluster again, start once without it"
+        ),
+    }
 
     let is_provenance_new = stored.as_ref() != Some(&provenance);
     Ok(Opened { wal, replay, store, snapshot, snapshotter, provenance, is_provenance_new })
@@ -448,28 +469,15 @@ fn set_provenance_aside(boot: &BootConfig, layout: &Layout) -> Result<(), Fatal>
     Restart::remove(disk, layout)
 }
 
-/// Starts a new history with this member as its only one, if `--force-new-cluster` asks for that.
-fn apply_force_flag(
+/// Starts a new history with this member as its only one.
+fn force_new_cluster(
     boot: &BootConfig,
+    peer_urls: &[String],
     store: &mut Store,
     wal: &mut Wal,
     replay: &mut Replay,
     provenance: &mut Provenance,
 ) -> Result<(), Fatal> {
-    let Some(peer_urls) = &boot.force_new_cluster else {
-        provenance.is_forced = false;
-        return Ok(());
-    };
-
-    // A flag that was left in place would split off this member from the cluster that it has grown.
-    if provenance.is_forced && boot.member.tuning.autopilot.is_some() {
-        tracing::warn!(
-            "ignoring --force-new-cluster, which the previous start had too; remove the flag. \
-             To force a new cluster again, start once without it"
-        );
-        return Ok(());
-    }
-
     let former_terms = provenance.history.former_terms(store, &replay.entries);
     let Identity { member_id, cluster_id } = provenance.identity;
     let local = force::LocalState {

@@ -8,7 +8,7 @@ pub struct Facts {
     pub doubt: Doubt,
     /// Whether no other member can have this member's entries.
     pub is_sole_voter: bool,
-    /// Whether `--force-new-cluster` is set.
+    /// Whether `--force-new-cluster` is set, and has not merely been left in place.
     pub is_forced: bool,
     pub has_autopilot: bool,
 }

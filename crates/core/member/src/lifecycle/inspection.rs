@@ -4,8 +4,9 @@
 use super::boot::{BootConfig, identity};
 use super::decision::{Backend, Doubt, Facts, Log};
 use crate::consensus::install;
+use crate::membership::member_set::{MemberSet, is_membership_change};
 use crate::repair::{self, Restart, RestartCause};
-use crate::{DataFiles, Fatal, Fit, Handling, History, Layout, Provenance, v2};
+use crate::{DataFiles, Fatal, Fit, Handling, History, Layout, Provenance, is_in_every_quorum, v2};
 use api::raft::{ConfChange, Entry, EntryKind};
 use api::version::Version;
 use api::{Identity, Lineage, LogIndex, LogPosition, MemberId, Term};
@@ -91,8 +92,17 @@ pub(super) fn inspect(boot: &BootConfig, quarantine: Option<Restart>) -> Result<
         Some(RestartCause::Undone) => Doubt::Undone,
     };
 
-    let is_forced = boot.force_new_cluster.is_some();
+    // A flag that was left in place would split this member off the cluster that it has grown.
+    // Agents for two machines repeat it on purpose, and then it loses nothing.
     let has_autopilot = boot.member.tuning.autopilot.is_some();
+    let is_repeated = provenance.is_forced && doubt != Doubt::Undone;
+    let is_intact = (backend, log) == (Backend::Matches, Log::Intact) && quarantine.is_none();
+    let may_repeat = is_intact && !has_autopilot && !boot.has_running_peer;
+    let is_forced = boot.force_new_cluster.is_some()
+        && (!is_repeated
+            || failpoint::mutant!("leftoverForceObeyed")
+            || (may_repeat && files.has_every_commit(&provenance)?));
+
     let facts = Facts { backend, log, doubt, is_sole_voter, is_forced, has_autopilot };
     Ok(Inspection { facts, files, loss, stored, provenance, fit, quarantine })
 }
@@ -122,6 +132,24 @@ impl EtcdFiles {
 
     pub fn last(&self) -> LogPosition {
         self.replay.last_position(&self.snapshot)
+    }
+
+    /// Returns whether no entry can have been committed that the log lacks.
+    fn has_every_commit(&self, provenance: &Provenance) -> Result<bool, Fatal> {
+        let Some(store) = &self.store else { return Ok(false) };
+        let mut members = MemberSet::new(store.conf_state());
+        let mut has_unapplied_change = false;
+
+        for entry in self.replay.entries.iter().filter(|e| e.index > store.consistent_index()) {
+            match entry.index <= self.replay.hard_state.commit {
+                true => members.apply(entry)?,
+                false => has_unapplied_change |= is_membership_change(entry),
+            }
+        }
+
+        let voters = members.conf_state().voters;
+        let remembers = !provenance.rights.began_empty() && self.last() >= provenance.floor.lost();
+        Ok(remembers && is_in_every_quorum(self.identity.member_id, &voters, has_unapplied_change))
     }
 
     /// Returns the lineage of the backend if it has applied nothing since a restore. Both Go's

@@ -102,6 +102,77 @@ fn force_new_cluster_keeps_ids_and_survives_crashes() {
     }
 }
 
+/// Forces a new cluster, and adds `voters` to it. The last addition stays uncommitted unless
+/// `is_committed`. Returns the disk after a power failure.
+fn force_and_grow(voters: &[u64], is_committed: bool) -> SimDisk {
+    let disk = disk();
+    drop(boot(&disk, initial_cluster(&[1, 2, 3]), false));
+    boot(&disk, initial_cluster(&[1, 2, 3]), true).stop();
+
+    let shared = disk.shared();
+    let dir = Path::new("/data/member/wal");
+    let options = driver::boot_config(disk.shared()).wal;
+    let (mut wal, replay) = wal::Wal::open(shared, dir, &WalSnapshot::default(), options).unwrap();
+    let last = replay.entries.last().unwrap().position();
+
+    let add = |(index, id): (LogIndex, &u64)| {
+        let node_id = MemberId(*id);
+        let context = store::member_json(node_id, &[format!("http://10.0.0.{id}:2380")], "").into();
+        let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id, context };
+        Entry { term: last.term, index, kind: EntryKind::ConfChange, data: change.encode().into() }
+    };
+    let entries: Vec<Entry> = (last.index + 1).onward().zip(voters).map(add).collect();
+    let commit = last.index + voters.len() as u64 - u64::from(!is_committed);
+    wal.append(&HardState { commit, ..replay.hard_state }, &entries).unwrap();
+    wal.close().unwrap();
+
+    crash(&disk);
+    disk
+}
+
+#[test]
+fn repeated_force_flag_acts_only_if_it_can_lose_nothing() {
+    let acts = |disk: SimDisk, change: fn(&mut BootConfig)| {
+        let mut config = boot_config(&disk, initial_cluster(&[1, 2, 3]), true);
+        change(&mut config);
+        let driver: Driver = Driver::boot(config).unwrap();
+        driver.member.applied().is_removed(MemberId(8))
+    };
+    let pair = || force_and_grow(&[8], true);
+
+    assert!(acts(pair(), |_| ()), "two voters");
+    assert!(!acts(pair(), |config| config.has_running_peer = true));
+    assert!(!acts(pair(), |config| config.member.tuning.autopilot = Some(Default::default())));
+    assert!(!acts(force_and_grow(&[8, 9], true), |_| ()), "three voters");
+    assert!(!acts(force_and_grow(&[8, 9], false), |_| ()), "a third voter may have been added");
+}
+
+#[test]
+fn force_flag_acts_again_after_a_start_without_it() {
+    let disk = force_and_grow(&[8, 9], true);
+    for force in [true, true, false] {
+        let mut driver = boot(&disk, initial_cluster(&[1, 2, 3]), force);
+        driver.run();
+        assert_eq!(driver.member.applied().members().len(), 3);
+        drop(driver);
+        crash(&disk);
+    }
+
+    let driver = boot(&disk, initial_cluster(&[1, 2, 3]), true);
+    assert_eq!(driver.member.applied().members().len(), 1);
+}
+
+#[test]
+fn force_flag_that_was_left_on_a_wiped_member_of_a_pair_is_ignored() {
+    let disk = disk();
+    for _ in 0..2 {
+        let driver = boot(&disk, initial_cluster(&[1, 2]), true);
+        assert_eq!(driver.member.applied().members().len(), 2);
+        drop(driver);
+        crash(&disk);
+    }
+}
+
 /// Entries from the leader may have been acknowledged to clients, even if the local WAL does not
 /// mark them committed.
 #[test]

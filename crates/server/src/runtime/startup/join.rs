@@ -273,6 +273,21 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
     })
 }
 
+/// Returns whether a member of the cluster `id` responds at one of `urls`.
+///
+/// # Errors
+/// The tokio runtime could not be created.
+pub fn is_running(
+    config: &Config,
+    connector: &Arc<dyn Connector>,
+    (id, urls): (api::ClusterId, Vec<String>),
+) -> Result<bool, String> {
+    let urls = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+    let urls_map = UrlsMap::from([(String::new(), urls)]);
+    let clusters = RemotePeers::new(config, &urls_map, connector.clone())?.query_all();
+    Ok(clusters.iter().any(|(_, cluster, _)| cluster.id == id))
+}
+
 /// Converts URLs to strings.
 pub fn url_strings(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()

@@ -655,7 +655,13 @@ fn start_member(
 
     let pending_io = PendingIo::default();
     let boot = boot_config(config, initial, clock, pending_io.clone())?;
-    let boot = BootConfig { joined: start.joined, ..boot };
+    let mut boot = BootConfig { joined: start.joined, ..boot };
+
+    if let Some(peers) = boot.urls_to_probe() {
+        let probe = || join::is_running(config, connector, peers);
+        let result = net::reject_peers_during(config, credentials, peer_listeners, None, probe)?;
+        boot.has_running_peer = result.map_err(Fatal::Io)?;
+    }
 
     // Open the member's files, and repair them if that fails and the operator wants it.
     let booting = Instant::now();
@@ -802,6 +808,7 @@ pub(in crate::runtime) fn boot_config(
         force_new_cluster: config
             .force_new_cluster
             .then(|| join::url_strings(&config.initial_advertise_peer_urls)),
+        has_running_peer: false,
         now_ms: clock.now_ms(),
         wall_ms,
     })

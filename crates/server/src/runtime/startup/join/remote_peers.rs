@@ -66,12 +66,8 @@ impl<'a> RemotePeers<'a> {
         PeerClient::new(self.connector.clone(), dial_timeout, timeout)
     }
 
-    /// Asks all other initial members which cluster they belong to, and logs a warning for each
-    /// that names a different one. Returns the statuses of those that run oxetcd.
-    ///
-    /// # Errors
-    /// A peer knows the local member as one that has already served.
-    pub fn check_bootstrap(&self, initial: &InitialCluster) -> Result<Vec<MemberStatus>, String> {
+    /// Returns the position of each URL that responds, with its cluster and, from oxetcd, its status.
+    pub fn query_all(&self) -> Vec<(usize, RemoteCluster, Option<MemberStatus>)> {
         let client = self.client(BOOTSTRAP_DIAL_TIMEOUT, MEMBERS_TIMEOUT);
         let mut tasks = JoinSet::new();
         for (position, url) in self.urls.iter().enumerate() {
@@ -88,9 +84,17 @@ impl<'a> RemotePeers<'a> {
         let responses = self.runtime.block_on(tasks.join_all());
         let mut responses: Vec<_> = responses.into_iter().flatten().collect();
         responses.sort_by_key(|(position, ..)| *position);
+        responses
+    }
 
+    /// Asks all other initial members which cluster they belong to, and logs a warning for each
+    /// that names a different one. Returns the statuses of those that run oxetcd.
+    ///
+    /// # Errors
+    /// A peer knows the local member as one that has already served.
+    pub fn check_bootstrap(&self, initial: &InitialCluster) -> Result<Vec<MemberStatus>, String> {
         let mut statuses = Vec::new();
-        for (position, cluster, status) in responses {
+        for (position, cluster, status) in self.query_all() {
             let url = self.urls[position];
             if let Some(hint) = cluster.check_bootstrap(self.config, url, initial)? {
                 tracing::warn!(hint, "an initial member belongs to a different cluster");
