@@ -1,5 +1,5 @@
 //! An early election after the leader's connections have closed
-//! (`docs/decisions/0031-fast-failover.md`).
+//! (`docs/internals/elections.md`).
 //!
 //! A disconnected follower forgets the leader and starts an ordinary pre-vote. Voters that still
 //! hear the leader ignore that, so a wrong report changes no term unless a quorum has one.
@@ -11,6 +11,10 @@
 //!
 //! Links that have just failed may fail again, so a candidate repeats its requests at each tick, in
 //! both the pre-vote and the vote. A leader that a failed candidate deposes campaigns likewise.
+//!
+//! Two cases still cost an election timeout. With five or more voters, two candidates with a slow
+//! link between them can both win the pre-vote, and split the vote. And a follower recognizes an
+//! oxetcd leader by its heartbeats, so it waits for one that dies before the first of them.
 
 use crate::config::Role;
 use crate::election::Campaign;

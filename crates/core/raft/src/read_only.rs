@@ -7,8 +7,13 @@
 //! * The leader does by accepting the request.
 //! * The requester does by accepting the response, which it ignores in a later term. With three
 //!   voters, a follower's read therefore needs no heartbeat
-//!   (`docs/decisions/0030-follower-reads.md`).
+//!   (`docs/internals/read.md`).
 //! * Any voter does by responding to a heartbeat that was sent after the request arrived.
+//!
+//! The quorum is computed from the leader's voters when the read is released. A member whose
+//! removal the leader has not applied yet still counts, which is safe because consecutive
+//! configurations have overlapping quorums. In a joint configuration, the requester counts in each
+//! half to which it belongs.
 //!
 //! Reads are numbered in arrival order within a term. A heartbeat carries the latest number, and a
 //! follower's response confirms that read and all earlier ones. Heartbeats never carry callers'
