@@ -1,5 +1,5 @@
 # Alerting rules for etcd. Scrape each cluster as a separate job with "etcd" in its name. See
-# docs/operations/alerts.md for the meaning of each alert and how to respond.
+# docs/reference/alerts.md for the meaning of each alert and how to respond.
 groups:
   - name: etcd
     rules:
@@ -11,7 +11,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} is down.'
-          runbook: docs/operations/alerts.md#etcdmemberdown
+          runbook: docs/reference/alerts.md#etcdmemberdown
       - alert: EtcdMemberStalled
         # Uses each member's own report, so a dead member fires only EtcdMemberDown. The average
         # bridges elections, which restart the detection.
@@ -22,7 +22,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} is running but cannot serve writes (cause: {{ $labels.cause }}).'
-          runbook: docs/operations/alerts.md#etcdmemberstalled
+          runbook: docs/reference/alerts.md#etcdmemberstalled
       - alert: EtcdMajorityInDanger
         # Counts only voters. A member that is down has the role that it last reported.
         # A stalled voter counts as down.
@@ -37,7 +37,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.job }}: quorum is lost or at risk ({{ $value }} voters are working).'
-          runbook: docs/operations/alerts.md#etcdmajorityindanger
+          runbook: docs/reference/alerts.md#etcdmajorityindanger
       - alert: EtcdNoLeader
         expr: |
           etcd_server_has_leader == 0
@@ -46,7 +46,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} has no leader.'
-          runbook: docs/operations/alerts.md#etcdnoleader
+          runbook: docs/reference/alerts.md#etcdnoleader
       - alert: EtcdLeaderUnstable
         expr: |
           max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4
@@ -55,7 +55,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.job }}: {{ $value }} leader changes in 15 minutes.'
-          runbook: docs/operations/alerts.md#etcdleaderunstable
+          runbook: docs/reference/alerts.md#etcdleaderunstable
       - alert: EtcdHeartbeatsLate
         expr: |
           rate(etcd_server_heartbeat_send_failures_total[5m]) > 0.1
@@ -64,7 +64,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} is the leader and is sending heartbeats late.'
-          runbook: docs/operations/alerts.md#etcdheartbeatslate
+          runbook: docs/reference/alerts.md#etcdheartbeatslate
       - alert: EtcdProposalsFail
         expr: |
           rate(etcd_server_proposals_failed_total[15m]) > 1
@@ -73,7 +73,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: {{ $value }} proposals per second are failing.'
-          runbook: docs/operations/alerts.md#etcdproposalsfail
+          runbook: docs/reference/alerts.md#etcdproposalsfail
       - alert: EtcdApplyBehind
         expr: |
           etcd_server_proposals_committed_total - etcd_server_proposals_applied_total > 2500
@@ -82,7 +82,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} is {{ $value }} entries behind; writes are rejected at 5000.'
-          runbook: docs/operations/alerts.md#etcdapplybehind
+          runbook: docs/reference/alerts.md#etcdapplybehind
       - alert: EtcdRequestsFail
         # Omits ResourceExhausted, because one tenant at its limit causes it.
         expr: |
@@ -92,7 +92,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.job }}: {{ $value | humanizePercentage }} of {{ $labels.grpc_method }} requests are failing.'
-          runbook: docs/operations/alerts.md#etcdrequestsfail
+          runbook: docs/reference/alerts.md#etcdrequestsfail
       - alert: EtcdRequestsSlow
         expr: |
           histogram_quantile(0.99, sum by (job, instance, type, le) (rate(etcd_server_request_duration_seconds_bucket[5m]))) > 0.5
@@ -101,7 +101,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: p99 {{ $labels.type }} latency is {{ $value }} s.'
-          runbook: docs/operations/alerts.md#etcdrequestsslow
+          runbook: docs/reference/alerts.md#etcdrequestsslow
       - alert: EtcdDiskSlow
         expr: |
           histogram_quantile(0.99, sum by (job, instance, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
@@ -110,7 +110,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: p99 WAL fsync latency is {{ $value }} s.'
-          runbook: docs/operations/alerts.md#etcddiskslow
+          runbook: docs/reference/alerts.md#etcddiskslow
       - alert: EtcdDiskStalls
         expr: |
           max by (job, instance) (oxetcd_disk_pending_sync_seconds) > 1
@@ -120,7 +120,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }}: disk syncs take {{ $value }} s, at least as long as an election timeout.'
-          runbook: docs/operations/alerts.md#etcddiskstalls
+          runbook: docs/reference/alerts.md#etcddiskstalls
       - alert: EtcdPeersSlow
         expr: |
           histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket[10m]))) > 0.15
@@ -129,7 +129,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: p99 round-trip time to {{ $labels.To }} is {{ $value }} s.'
-          runbook: docs/operations/alerts.md#etcdpeersslow
+          runbook: docs/reference/alerts.md#etcdpeersslow
       - alert: EtcdPeerUnreachable
         expr: |
           sum by (job, instance, To) (rate(etcd_network_peer_sent_failures_total[2m])) > 0.01 unless on (job) (min by (job) (up{job=~".*etcd.*"}) == 0)
@@ -138,7 +138,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} cannot send to {{ $labels.To }}, though every member is up.'
-          runbook: docs/operations/alerts.md#etcdpeerunreachable
+          runbook: docs/reference/alerts.md#etcdpeerunreachable
       - alert: EtcdAlarm
         expr: |
           max by (job, alarm_type) (etcd_debugging_server_alarms) > 0
@@ -147,7 +147,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.job }}: alarm {{ $labels.alarm_type }}.'
-          runbook: docs/operations/alerts.md#etcdalarm
+          runbook: docs/reference/alerts.md#etcdalarm
       - alert: EtcdDiskFull
         expr: |
           oxetcd_disk_full == 1
@@ -156,7 +156,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }}: the disk is full.'
-          runbook: docs/operations/alerts.md#etcddiskfull
+          runbook: docs/reference/alerts.md#etcddiskfull
       - alert: EtcdSpaceLow
         expr: |
           (etcd_mvcc_db_total_size_in_use_in_bytes and oxetcd_scrubs_total or etcd_mvcc_db_total_size_in_bytes) / etcd_server_quota_backend_bytes > 0.85
@@ -165,7 +165,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: the database uses {{ $value | humanizePercentage }} of its quota.'
-          runbook: docs/operations/alerts.md#etcdspacelow
+          runbook: docs/reference/alerts.md#etcdspacelow
       - alert: EtcdSpaceRunsOut
         expr: |
           predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[4h], 4 * 3600) > etcd_server_quota_backend_bytes and etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes > 0.5
@@ -174,7 +174,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: the database is predicted to exceed its quota within four hours.'
-          runbook: docs/operations/alerts.md#etcdspacerunsout
+          runbook: docs/reference/alerts.md#etcdspacerunsout
       - alert: EtcdSpaceUnused
         expr: |
           etcd_mvcc_db_total_size_in_use_in_bytes / etcd_mvcc_db_total_size_in_bytes < 0.5 and etcd_mvcc_db_total_size_in_use_in_bytes > 104857600
@@ -183,7 +183,7 @@ groups:
           severity: info
         annotations:
           summary: '{{ $labels.instance }}: more than half of the database file is free.'
-          runbook: docs/operations/alerts.md#etcdspaceunused
+          runbook: docs/reference/alerts.md#etcdspaceunused
       - alert: EtcdHistoryGrows
         expr: |
           etcd_debugging_mvcc_current_revision - clamp_min(etcd_debugging_mvcc_compact_revision, 0) > 10000000
@@ -192,7 +192,7 @@ groups:
           severity: info
         annotations:
           summary: '{{ $labels.instance }}: {{ $value }} revisions have not been compacted.'
-          runbook: docs/operations/alerts.md#etcdhistorygrows
+          runbook: docs/reference/alerts.md#etcdhistorygrows
       - alert: EtcdWatchersBehind
         expr: |
           etcd_debugging_mvcc_slow_watcher_total > 0
@@ -201,7 +201,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: {{ $value }} watchers have been behind for ten minutes.'
-          runbook: docs/operations/alerts.md#etcdwatchersbehind
+          runbook: docs/reference/alerts.md#etcdwatchersbehind
       - alert: EtcdDescriptorsLow
         expr: |
           process_open_fds{job=~".*etcd.*"} / process_max_fds{job=~".*etcd.*"} > 0.8
@@ -210,7 +210,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: {{ $value | humanizePercentage }} of the file descriptor limit is in use.'
-          runbook: docs/operations/alerts.md#etcddescriptorslow
+          runbook: docs/reference/alerts.md#etcddescriptorslow
       - alert: EtcdLearnerNotPromoted
         expr: |
           etcd_server_is_learner == 1 unless on (job, instance) oxetcd_replica == 1
@@ -219,7 +219,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} has been a learner for an hour without being promoted.'
-          runbook: docs/operations/alerts.md#etcdlearnernotpromoted
+          runbook: docs/reference/alerts.md#etcdlearnernotpromoted
       - alert: EtcdVersionsDiffer
         expr: |
           count by (job) (count by (job, server_version) (etcd_server_version)) > 1
@@ -228,7 +228,7 @@ groups:
           severity: info
         annotations:
           summary: '{{ $labels.job }}: members have run {{ $value }} versions for a day.'
-          runbook: docs/operations/alerts.md#etcdversionsdiffer
+          runbook: docs/reference/alerts.md#etcdversionsdiffer
       - alert: EtcdRestarts
         expr: |
           changes(process_start_time_seconds{job=~".*etcd.*"}[1h]) > 2
@@ -237,7 +237,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} started {{ $value }} times within an hour.'
-          runbook: docs/operations/alerts.md#etcdrestarts
+          runbook: docs/reference/alerts.md#etcdrestarts
       - alert: EtcdCertificateExpiring
         expr: |
           oxetcd_tls_certificate_expiry_days < 14
@@ -246,7 +246,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: the certificate in {{ $labels.file }} expires in {{ $value }} days.'
-          runbook: docs/operations/alerts.md#etcdcertificateexpiring
+          runbook: docs/reference/alerts.md#etcdcertificateexpiring
       - alert: EtcdCertificatesStale
         expr: |
           oxetcd_tls_files_stale == 1
@@ -255,7 +255,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: failed to reload the {{ $labels.side }} TLS files; the previous ones are still in use.'
-          runbook: docs/operations/alerts.md#etcdcertificatesstale
+          runbook: docs/reference/alerts.md#etcdcertificatesstale
       - alert: EtcdBackupBehind
         expr: |
           oxetcd_backup_age_seconds > 300 + oxetcd_backup_interval_seconds and etcd_server_is_leader == 1
@@ -264,7 +264,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.job }}: the last {{ $value }} seconds of changes cannot be restored.'
-          runbook: docs/operations/alerts.md#etcdbackupbehind
+          runbook: docs/reference/alerts.md#etcdbackupbehind
       - alert: EtcdBackupFailing
         expr: |
           increase(oxetcd_backup_failures_total[5m]) > 0
@@ -273,7 +273,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: requests to the backup store keep failing.'
-          runbook: docs/operations/alerts.md#etcdbackupfailing
+          runbook: docs/reference/alerts.md#etcdbackupfailing
       - alert: EtcdLimitExceeded
         expr: |
           increase(oxetcd_limit_exceeded_total[5m]) > 0 and oxetcd_limit_enforced == 1
@@ -282,7 +282,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: limit {{ $labels.limit }} is refusing requests.'
-          runbook: docs/operations/alerts.md#etcdlimitexceeded
+          runbook: docs/reference/alerts.md#etcdlimitexceeded
       - alert: EtcdLimitsFileStale
         expr: |
           oxetcd_limits_file_stale == 1
@@ -291,7 +291,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }}: the limits file is invalid; the member would not restart.'
-          runbook: docs/operations/alerts.md#etcdlimitsfilestale
+          runbook: docs/reference/alerts.md#etcdlimitsfilestale
       - alert: EtcdAuditLogStalled
         expr: |
           oxetcd_audit_stalled == 1
@@ -300,4 +300,4 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }}: the audit log cannot be written.'
-          runbook: docs/operations/alerts.md#etcdauditlogstalled
+          runbook: docs/reference/alerts.md#etcdauditlogstalled

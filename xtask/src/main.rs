@@ -5,7 +5,7 @@
 //! `cargo xtask protos --check` fails when the checked-in code is stale. There are
 //! no service stubs: `crates/io/grpc/src/methods.rs` is the table of methods.
 //!
-//! `cargo xtask docs` generates `docs/configuration.md`,
+//! `cargo xtask docs` generates `docs/reference/configuration.md`,
 //! `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check`
 //! fails if one of them is stale.
 //!

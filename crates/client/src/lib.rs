@@ -53,7 +53,7 @@
 #![warn(missing_docs)]
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/client.md")]
+#[doc = include_str!("../../../docs/reference/rust-client.md")]
 struct Readme;
 
 mod admin;

@@ -1,4 +1,4 @@
-//! Checks that docs/errors.md explains each fatal error that a server logs during a test.
+//! Checks that docs/reference/errors.md explains each fatal error that a server logs during a test.
 
 use crate::paths::{programs_dir, read_source};
 use serde_json::Value;
@@ -10,7 +10,7 @@ const PLACEHOLDER: char = '…';
 
 /// The documented messages, from the first column of the page's tables.
 static TEMPLATES: LazyLock<Vec<String>> = LazyLock::new(|| {
-    let page = read_source("docs/errors.md");
+    let page = read_source("docs/reference/errors.md");
     let mut templates = Vec::new();
     for row in page.lines().filter_map(|line| line.strip_prefix("| `")) {
         if let Some((template, _other_columns)) = row.split_once("` |") {
@@ -20,12 +20,12 @@ static TEMPLATES: LazyLock<Vec<String>> = LazyLock::new(|| {
     templates
 });
 
-/// Asserts that docs/errors.md explains each fatal error in the log `lines` of the server `binary`.
-/// Ignores servers that this workspace did not build, because they may be Go etcd.
+/// Asserts that docs/reference/errors.md explains each fatal error in the log `lines` of the server
+/// `binary`. Ignores servers that this workspace did not build, because they may be Go etcd.
 pub fn assert_documented(binary: &Path, lines: &[impl AsRef<str>]) {
     let errors = undocumented(lines);
     if !errors.is_empty() && binary == programs_dir().join("etcd") {
-        panic!("add to docs/errors.md: {errors:#?}");
+        panic!("add to docs/reference/errors.md: {errors:#?}");
     }
 }
 

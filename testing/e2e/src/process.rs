@@ -198,8 +198,8 @@ impl std::fmt::Display for StartFailure {
     }
 }
 
-/// A running member process, which is killed on drop. Dropping it also asserts that docs/errors.md
-/// explains any fatal error in its log.
+/// A running member process, which is killed on drop. Dropping it also asserts that
+/// docs/reference/errors.md explains any fatal error in its log.
 #[derive(Debug)]
 pub struct Server {
     child: Child,

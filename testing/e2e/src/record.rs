@@ -253,7 +253,7 @@ pub fn differences(theirs: &[Entry], ours: &[Entry]) -> String {
 }
 
 /// Returns the response without the lease of a keys-only read, which Go etcd 3.7 leaves out (see
-/// docs/COMPAT.md).
+/// docs/reference/compatibility.md).
 fn comparable_with_3_7(entry: &Entry) -> String {
     if entry.request.contains("keys_only: true") {
         mask_number(&entry.response, "lease").replace(" lease: N", " lease: 0")

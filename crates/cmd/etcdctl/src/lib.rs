@@ -12,7 +12,7 @@
 //!   five formats.
 //!
 //! Invariant: everything a script can observe (standard output, exit code, the start of an error
-//! message) matches Go's etcdctl, except where `docs/COMPAT.md` says otherwise.
+//! message) matches Go's etcdctl, except where `docs/reference/compatibility.md` says otherwise.
 #![deny(
     clippy::print_stdout,
     clippy::print_stderr,

@@ -160,7 +160,8 @@ impl PrefixMap {
         }
 
         // The destination prefix defaults to the source prefix. Go's etcdctl skips that default
-        // when `--rev` is given, and so strips the prefix from mirrored keys (`docs/COMPAT.md`).
+        // when `--rev` is given, and so strips the prefix from mirrored keys
+        // (`docs/reference/compatibility.md`).
         let keeps_prefix = dest_prefix.is_empty() && !strips_prefix;
         let dest_prefix = if keeps_prefix { prefix.clone() } else { dest_prefix };
         Ok(PrefixMap { prefix, dest_prefix })

@@ -4,7 +4,7 @@
 //!
 //! Snapshots and change files name the [`State`]s that they lead to. Those of one raft term form a
 //! [`Timeline`], and [`Link`]s join timelines into histories. Nothing keeps two clusters from
-//! writing to one URL: a fork shows as two tips in the [`Graph`]. `docs/formats/backup.md`
+//! writing to one URL: a fork shows as two tips in the [`Graph`]. `docs/reference/backup-format.md`
 //! describes the layout.
 //!
 //! | Module | Purpose |

@@ -1,5 +1,5 @@
 //! Re-exports the mutex from `std`, or from `shuttle` for tests that explore thread interleavings
-//! (docs/TESTING.md). All other code is the same in both builds.
+//! (docs/internals/testing.md). All other code is the same in both builds.
 
 #[cfg(feature = "interleavings")]
 pub use shuttle::sync::{Mutex, MutexGuard};

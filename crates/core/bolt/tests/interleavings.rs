@@ -1,5 +1,5 @@
 //! Checks under many thread interleavings that concurrent commits never change what a view sees
-//! (docs/TESTING.md).
+//! (docs/internals/testing.md).
 
 use bolt::{Db, Fill, Options};
 use bytes::Bytes;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 #[cfg(not(feature = "interleavings"))]
 type Slot = arc_swap::ArcSwap<Applied>;
-/// The interleaving tests (docs/TESTING.md) cannot instrument `ArcSwap`, so they use a mutex. A
-/// swap is then one atomic step with a scheduling point on each side.
+/// The interleaving tests (docs/internals/testing.md) cannot instrument `ArcSwap`, so they use a
+/// mutex. A swap is then one atomic step with a scheduling point on each side.
 #[cfg(feature = "interleavings")]
 type Slot = shuttle::sync::Mutex<Arc<Applied>>;
 

@@ -175,7 +175,7 @@ pub fn is_read_only(r: &pb::TxnRequest) -> bool {
 
 /// Returns whether the txn has at least one operation and all are serializable ranges. Go etcd also
 /// treats a txn without operations as serializable, so its compares can be stale although the
-/// client did not request that. See docs/COMPAT.md.
+/// client did not request that. See docs/reference/compatibility.md.
 pub fn is_serializable(r: &pb::TxnRequest) -> bool {
     let mut ops = r.success.iter().chain(&r.failure).peekable();
     ops.peek().is_some()

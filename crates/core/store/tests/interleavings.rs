@@ -1,5 +1,5 @@
 //! Checks under many thread interleavings that a published state never changes while a reader holds
-//! it, even as flushes run and pages are reused (docs/TESTING.md).
+//! it, even as flushes run and pages are reused (docs/internals/testing.md).
 
 #[allow(dead_code, reason = "this binary uses only some of the shared helpers")]
 #[path = "integration/world.rs"]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// Minimum time between two log lines about the same limit.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A built-in limit that clients can reach. `docs/limits.md` lists them by name.
+/// A built-in limit that clients can reach. `docs/reference/limits.md` lists them by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Limit {
     MemoryWait,

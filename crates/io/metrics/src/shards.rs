@@ -2,7 +2,7 @@
 //! line contention between CPUs. A scrape sums all shards.
 //!
 //! Shards are never freed, so an embedded member leaves about 9 KiB behind for each network thread.
-//! See docs/decisions/0013-per-thread-call-counters.md for measurements.
+//! See docs/internals/architecture.md for the reason.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

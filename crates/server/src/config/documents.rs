@@ -14,7 +14,7 @@ pub type Document = (&'static str, fn() -> String);
 
 /// All files generated from the flag table.
 pub const DOCUMENTS: [Document; 3] = [
-    ("docs/configuration.md", reference),
+    ("docs/reference/configuration.md", reference),
     ("docs/etcd.conf.yml.sample", sample),
     ("docs/man/etcd.1", man_page),
 ];
@@ -32,7 +32,7 @@ fn cell(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!("`{}`", text.replace('|', "\\|")) }
 }
 
-/// Renders `docs/configuration.md`.
+/// Renders `docs/reference/configuration.md`.
 fn reference() -> String {
     let mut out = String::new();
     write_introduction(&mut out);
@@ -94,8 +94,8 @@ fn write_introduction(out: &mut String) {
     );
     put!(
         out,
-        "* `--check-config` [checks the settings and the data](operations/check-config.md) without \
-         starting."
+        "* `--check-config` [checks the settings and the data](../manual/migrate.md#check-a-member) \
+         without starting."
     );
     put!(
         out,

@@ -10,7 +10,7 @@
 //!                          └ one slot per failpoint: text, hit count, chain of Terms
 //! ```
 //!
-//! `docs/failpoints.md` lists the failpoints, their locations and the differences from gofail.
+//! The crate's `README.md` lists the failpoints, their locations and the differences from gofail.
 
 mod act;
 mod http;

@@ -135,8 +135,8 @@ mod tests {
 
     #[test]
     fn every_failpoint_is_documented() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/failpoints.md");
-        let document = std::fs::read_to_string(path).expect("failed to read docs/failpoints.md");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md");
+        let document = std::fs::read_to_string(path).expect("failed to read README.md");
         let missing: Vec<_> =
             POINTS.iter().filter(|p| !document.contains(&format!("`{}`", p.name))).collect();
         assert!(missing.is_empty(), "{missing:?}");

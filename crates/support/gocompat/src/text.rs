@@ -64,7 +64,7 @@ pub fn is_printable_text(text: &[u8]) -> bool {
 
 /// Returns whether `c` is printable, like Go's `strconv.IsPrint`. Control, format, private-use,
 /// separator and unassigned characters are not. The Unicode version may be newer than Go's (see
-/// docs/COMPAT.md).
+/// docs/reference/compatibility.md).
 fn is_printable(c: char) -> bool {
     if c.is_ascii() {
         return !c.is_ascii_control();

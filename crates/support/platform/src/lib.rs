@@ -1,7 +1,7 @@
 //! The system calls that differ between Linux and other Unix systems.
 //!
 //! `linux.rs` and `portable.rs` implement the same functions. The fallbacks preserve durability and
-//! file locking. `docs/platforms.md` lists what they cannot do.
+//! file locking. `docs/reference/platforms.md` lists what they cannot do.
 //!
 //! Syncing a file needs no function here, because the standard library's `sync_data` and `sync_all`
 //! use `F_FULLFSYNC` on macOS, where `fsync` does not flush the drive's cache.

@@ -7,7 +7,7 @@
 //!
 //! A receiver sleeps as soon as the queue is empty. General-purpose channels spin and yield first,
 //! which cost 8% of a single put's CPU time, and they notify while holding a lock that the woken
-//! thread needs (docs/decisions/0011-blocking-queue.md).
+//! thread needs (docs/internals/write.md).
 
 mod bypass;
 mod sync;

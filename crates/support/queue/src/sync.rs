@@ -1,5 +1,5 @@
 //! The synchronization primitives, which the `interleavings` feature replaces with shuttle's
-//! (docs/TESTING.md). All other code is the same in both builds.
+//! (docs/internals/testing.md). All other code is the same in both builds.
 
 #[cfg(feature = "interleavings")]
 pub use shuttle::sync::{Condvar, Mutex, MutexGuard, atomic::AtomicBool};

@@ -1,4 +1,4 @@
-//! Checks under many thread interleavings that no wakeup is lost (docs/TESTING.md).
+//! Checks under many thread interleavings that no wakeup is lost (docs/internals/testing.md).
 //!
 //! No wait here has a timeout, and the senders stay alive until the receivers have finished. A lost
 //! wakeup is therefore a deadlock, which shuttle reports.

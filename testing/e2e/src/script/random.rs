@@ -169,7 +169,8 @@ fn random_txn(rng: &mut Rng, current_rev: i64, depth: u64) -> pb::TxnRequest {
 }
 
 /// Clears `ignore_value` and `ignore_lease` on all puts. Go etcd panics when a transaction deletes
-/// a key and then puts it with either flag, whereas oxetcd returns an error (docs/COMPAT.md).
+/// a key and then puts it with either flag, whereas oxetcd returns an error
+/// (docs/reference/compatibility.md).
 fn clear_ignore_flags(request: &mut pb::TxnRequest) {
     for op in request.success.iter_mut().chain(&mut request.failure) {
         match &mut op.request {

@@ -1,8 +1,8 @@
 //! Sends the same requests to Go etcd 3.7 and oxetcd, each with a fresh data directory, and
 //! requires identical responses.
 //!
-//! Requires `OXETCD_REFERENCE` (see docs/TESTING.md), which `.ci/run` sets. Set `OXETCD_SEEDS=500`
-//! to run more random request sequences.
+//! Requires `OXETCD_REFERENCE` (see docs/internals/testing.md), which `.ci/run` sets. Set
+//! `OXETCD_SEEDS=500` to run more random request sequences.
 
 use oxetcd_e2e::differential_tests;
 use oxetcd_e2e::paths::{Reference, env_count, oxetcd_binary};

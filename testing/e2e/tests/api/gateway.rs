@@ -211,7 +211,7 @@ fn websocket_disconnect_releases_watch() {
 }
 
 /// Unary calls work over WebSockets. Go etcd reads until the client disconnects and so never
-/// responds (docs/COMPAT.md).
+/// responds (docs/reference/compatibility.md).
 #[test]
 fn unary_calls_work_over_websockets() {
     let dir = TempDir::new("websocket-unary");

@@ -1,5 +1,5 @@
-//! Tests Go etcd bugs that oxetcd deliberately does not reproduce (see docs/COMPAT.md). These run
-//! only against oxetcd.
+//! Tests Go etcd bugs that oxetcd deliberately does not reproduce (see
+//! docs/reference/compatibility.md). These run only against oxetcd.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::paths::oxetcd_binary;

@@ -1,7 +1,8 @@
 //! Runs the differential scripts against Go etcd 3.6, from which most users migrate.
 //!
 //! A comparison with 3.7 cannot reveal a regression that oxetcd has copied from it. Every
-//! difference from 3.6 must therefore match a [`Decision`]. docs/COMPAT.md gives the reasons.
+//! difference from 3.6 must therefore match a [`Decision`]. docs/reference/compatibility.md gives
+//! the reasons.
 
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
 use oxetcd_e2e::record::{Entry, ScriptSession, run_script};

@@ -126,7 +126,7 @@ fn encrypted_backup_needs_its_key_and_opens_with_stock_tools() {
     let path =
         format!("{}:{}:/bin", go.parent().unwrap().display(), keygen.parent().unwrap().display());
     let env = [("PATH", path.as_str()), ("SNAPSHOT", snapshot.to_str().unwrap())];
-    fixture.run_documented("docs/formats/backup.md", "Snapshots", &env);
+    fixture.run_documented("docs/reference/backup-format.md", "Snapshots", &env);
     let server = fixture.plain("restored.etcd").with_binary(&go).start();
     assert_eq!(fixture.on(&server, "get first"), "first\nsecret\n");
 }

@@ -1,12 +1,13 @@
 //! Runs a real kube-apiserver through a restore, an undone deletion and a split, with the commands
 //! of the guides.
 
-use super::{Fixture, GUIDE, all_keys, now};
+use super::{Fixture, all_keys, now};
 use crate::tools::kubernetes::{ApiServer, SHOP};
 use oxetcd_e2e::paths::service;
 use serde_json::json;
 
-const SPLIT: &str = "docs/operations/split.md";
+const RECOVER: &str = "docs/manual/recover.md";
+const SPLIT: &str = "docs/manual/shared.md";
 
 #[tokio::test]
 async fn kube_apiserver_works_after_restore_undo_and_split() {
@@ -45,7 +46,7 @@ async fn kube_apiserver_works_after_restore_undo_and_split() {
     assert!(api.try_kubectl(&format!("get --raw {SHOP}"), b"").err.contains("NotFound"));
     let url = etcd.client_url();
     fixture.run_documented(
-        GUIDE,
+        RECOVER,
         "Undo a mistake",
         &[("TIME", &time), ("ETCDCTL_ENDPOINTS", &url)],
     );

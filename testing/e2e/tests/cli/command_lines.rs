@@ -315,9 +315,10 @@ fn scenarios_cover_all_commands_and_flags() {
 
 #[test]
 fn differences_have_a_row_in_compat() {
-    let compat = read_source("docs/COMPAT.md");
-    let (_, rows) =
-        compat.split_once("## Command lines\n").expect("docs/COMPAT.md has `Command lines`");
+    let compat = read_source("docs/reference/compatibility.md");
+    let (_, rows) = compat
+        .split_once("## Command lines\n")
+        .expect("docs/reference/compatibility.md has `Command lines`");
     let rows = rows.split("\n## ").next().unwrap_or(rows);
     for tool in ["etcdctl", "etcdutl"] {
         for line in load_scenarios(tool).iter().flat_map(|scenario| &scenario.lines) {

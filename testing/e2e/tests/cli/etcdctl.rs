@@ -653,7 +653,7 @@ fn authentication_on_and_off() {
     comparison.finish("authentication");
 }
 
-/// Covers intentional differences from Go etcdctl 3.7.5 (see docs/COMPAT.md).
+/// Covers intentional differences from Go etcdctl 3.7.5 (see docs/reference/compatibility.md).
 #[test]
 fn accepts_legacy_usage_that_go_rejects() {
     let dir = TempDir::new("kinder");

@@ -1,5 +1,5 @@
 //! Tests the hints that etcdctl prints for common mistakes, including those in
-//! docs/operations/mistakes.md. In addition to Go's error, etcdctl prints a diagnosis and a
+//! docs/reference/hints.md. In addition to Go's error, etcdctl prints a diagnosis and a
 //! suggested fix per endpoint. The cases use real servers and certificates.
 
 use crate::tools::{

@@ -36,7 +36,7 @@ fn check_history_of(binary: &Path) {
     }
     let listed = etcdctl.ok("history config/color");
     let example = format!("$ etcdctl history config/color\n{listed}```");
-    assert!(read_source("docs/operations/history.md").contains(&example), "{listed}");
+    assert!(read_source("docs/manual/recover.md").contains(&example), "{listed}");
 
     for line in ["put config/color red", "put other x", "del config/ --prefix"] {
         etcdctl.ok(line);

@@ -126,14 +126,14 @@ fn the_dashboards_metrics_exist() {
 fn alerts_use_existing_metrics_and_have_runbooks() {
     let rules: Value =
         yaml_serde::from_str(&read_source("contrib/prometheus/alerts.yml")).expect("invalid YAML");
-    let doc = read_source("docs/operations/alerts.md");
+    let doc = read_source("docs/reference/alerts.md");
     let sections: Vec<&str> = doc.split("\n## ").skip(1).collect();
     let mut expressions = Vec::new();
     let rules = rules["groups"][0]["rules"].as_array().expect("expected a JSON array").clone();
     for rule in &rules {
         let name = rule["alert"].as_str().expect("expected a JSON string");
         expressions.push(rule["expr"].as_str().expect("expected a JSON string").to_owned());
-        let runbook = format!("docs/operations/alerts.md#{}", name.to_lowercase());
+        let runbook = format!("docs/reference/alerts.md#{}", name.to_lowercase());
         assert_eq!(rule["annotations"]["runbook"], *runbook, "{name}");
         assert!(
             matches!(rule["labels"]["severity"].as_str(), Some("critical" | "warning" | "info")),
@@ -187,7 +187,7 @@ fn has_curl() -> bool {
 
 #[test]
 fn tests_cited_for_advisories_exist() {
-    let doc = read_source("docs/security/threat-model.md");
+    let doc = read_source("docs/reference/threat-model.md");
     let (_, table) =
         doc.split_once("## etcd's advisories").expect("the section is missing from the document");
     let rows: Vec<&str> = table

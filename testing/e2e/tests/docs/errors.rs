@@ -1,9 +1,9 @@
-//! Checks that docs/errors.md documents every API error. [`oxetcd_e2e::fatal`] checks the fatal
-//! errors in the logs of the tests' servers.
+//! Checks that docs/reference/errors.md documents every API error. [`oxetcd_e2e::fatal`] checks the
+//! fatal errors in the logs of the tests' servers.
 
 use oxetcd_e2e::paths::read_source;
 
-const PAGE: &str = "docs/errors.md";
+const PAGE: &str = "docs/reference/errors.md";
 
 fn missing<'a>(page: &str, texts: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let is_missing = |text: &&str| !page.contains(&format!("| `{text}` |"));

@@ -1,4 +1,4 @@
-//! Extracts and runs the commands in docs/operations/migrate.md, migrating a Go etcd cluster to
+//! Extracts and runs the commands in docs/manual/migrate.md, migrating a Go etcd cluster to
 //! oxetcd and an oxetcd cluster back to Go etcd 3.6 and 3.5. Requires `OXETCD_REFERENCE`.
 
 use crate::tools::{ToolOutput, our_etcdctl, retry_on_election, run_tool, split_args};
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Instant;
 
-const DOCUMENT: &str = include_str!("../../../../docs/operations/migrate.md");
+const DOCUMENT: &str = include_str!("../../../../docs/manual/migrate.md");
 
 /// Returns the commands of the first code block under `heading`, without comments.
 fn commands(heading: &str) -> Vec<String> {
@@ -26,7 +26,7 @@ fn commands(heading: &str) -> Vec<String> {
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-/// A placeholder in the commands of docs/operations/migrate.md, such as `<name>`, and the value
+/// A placeholder in the commands of docs/manual/migrate.md, such as `<name>`, and the value
 /// that replaces it.
 type Substitution = (&'static str, String);
 

@@ -128,9 +128,13 @@ fn tarball_is_reproducible_and_installs_as_in_tutorials() {
     let version = stdout_of(Command::new(out.join("bin/etcd")).arg("--version"));
     assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
     let dir = name.trim_end_matches(".tar.gz");
-    for path in
-        ["docs/COMPAT.md", "contrib/tls-setup/tls-setup", "LICENSE", "NOTICE", "SECURITY.md"]
-    {
+    for path in [
+        "docs/reference/compatibility.md",
+        "contrib/tls-setup/tls-setup",
+        "LICENSE",
+        "NOTICE",
+        "SECURITY.md",
+    ] {
         assert!(out.join(dir).join(path).is_file(), "{path} is not in the tarball");
     }
     assert_links(&out.join(dir), "README.md");

@@ -1,4 +1,4 @@
-//! Replays the terminal transcripts in docs/operations/mistakes.md and compares the output,
+//! Replays the terminal transcripts in docs/reference/hints.md and compares the output,
 //! ignoring addresses, dates, IDs, sizes and durations. Set `OXETCD_REWRITE=1` to write the actual
 //! output into the document.
 
@@ -11,7 +11,7 @@ use oxetcd_e2e::process::{Launch, Server, free_ports};
 use oxetcd_e2e::temp::TempDir;
 use std::path::Path;
 
-const DOCUMENT: &str = "docs/operations/mistakes.md";
+const DOCUMENT: &str = "docs/reference/hints.md";
 /// The document's client addresses in order, and then the peer addresses of the last two members.
 const DOC_ADDRESSES: [&str; 5] =
     ["127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379", "127.0.0.1:22380", "127.0.0.1:32380"];

@@ -889,7 +889,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Rotates the CA as in docs/operations/runbooks.md, with both short-lived and long-lived clients.
+/// Rotates the CA as in docs/manual/certificates.md, with both short-lived and long-lived clients.
 /// The three steps are: trust both CAs, switch to certificates from the new CA, and stop trusting
 /// the old CA.
 #[test]

@@ -111,7 +111,7 @@ fn changed_file_is_reloaded_unless_it_is_invalid() {
 
 #[test]
 fn examples_in_the_guide_are_valid() {
-    let guide = read_source("docs/operations/tenant-limits.md");
+    let guide = read_source("docs/manual/shared.md");
     let examples: Vec<_> =
         guide.split("```").filter_map(|text| text.strip_prefix("yaml")).collect();
     assert!(!examples.is_empty());

@@ -88,7 +88,7 @@ impl World {
     }
 
     /// Performs the next step of replacing a member with corrupted data, as described in
-    /// docs/operations: remove it, then add a new member.
+    /// docs/manual: remove it, then add a new member.
     pub(super) fn replace(&mut self, id: u64) -> Result<(), String> {
         let (_, members) = &self.members;
         let is_member = members.iter().any(|m| m.id == id);

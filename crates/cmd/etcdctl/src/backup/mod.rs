@@ -1,4 +1,4 @@
-//! The `backup` commands (`docs/operations/backup.md`).
+//! The `backup` commands (`docs/manual/backup.md`).
 
 mod control;
 mod list;

@@ -1,4 +1,4 @@
-//! Formats the clients as the object that `docs/reference/clients.md` describes.
+//! Formats the clients as the object that `docs/reference/json.md` describes.
 
 use super::{Clients, Connected, List, Rejected, Validity};
 use api::pb::oxetcdpb::ClientCertificate;

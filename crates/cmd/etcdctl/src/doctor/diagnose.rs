@@ -718,7 +718,7 @@ fn check_status(
         |error: &str| ["NOSPACE", "CORRUPT", "no leader"].iter().any(|text| error.contains(text));
     for error in state.errors.iter().filter(|error| !is_reported(error)) {
         let problem = format!("member reports: {error}");
-        findings.push(member.finding(Warning, "errors", problem, "see docs/errors.md"));
+        findings.push(member.finding(Warning, "errors", problem, "see docs/reference/errors.md"));
     }
 
     if state.round_trip.as_secs_f64() > ROUND_TRIP_S {

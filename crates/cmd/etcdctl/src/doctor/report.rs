@@ -154,7 +154,7 @@ fn summary(member: &Member) -> String {
     format!("{} ({}): {}", member.display_name(), member.endpoint, parts.join(", "))
 }
 
-/// Renders the report as the object that `docs/reference/diagnostics.md` describes.
+/// Renders the report as the object that `docs/reference/json.md` describes.
 fn json(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(","));
     let events = event_log::merge(&diagnostics.members);

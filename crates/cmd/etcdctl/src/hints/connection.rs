@@ -73,7 +73,7 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
         Cause::Other(reason) if reason.contains("no system root certificates") => {
             unknown_authority(context, None)
         }
-        other => format!("{}; see docs/errors.md", plain(other)),
+        other => format!("{}; see docs/reference/errors.md", plain(other)),
     }
 }
 

@@ -231,8 +231,8 @@ pub async fn explain(context: &HintContext, endpoint: &str) -> String {
 
     let probe = Probe::run(context, &failure).await;
     hint(context, endpoint, &probe).unwrap_or_else(|| match &probe.cause {
-        Cause::Rejected { message, .. } => format!("{message}; see docs/errors.md"),
-        other => format!("{other:?}; see docs/errors.md"),
+        Cause::Rejected { message, .. } => format!("{message}; see docs/reference/errors.md"),
+        other => format!("{other:?}; see docs/reference/errors.md"),
     })
 }
 

@@ -48,7 +48,8 @@ impl KindName {
     }
 }
 
-/// A case in which oxetcd applies an entry differently on purpose. `docs/COMPAT.md` lists each.
+/// A case in which oxetcd applies an entry differently on purpose.
+/// `docs/reference/compatibility.md` lists each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deliberate {
     InvalidUtf8,
@@ -64,7 +65,7 @@ impl Deliberate {
         matches!(strict, Err(DecodeError::InvalidUtf8)).then_some(Deliberate::InvalidUtf8)
     }
 
-    /// Returns the beginning of the case's row in `docs/COMPAT.md`.
+    /// Returns the beginning of the case's row in `docs/reference/compatibility.md`.
     pub fn case(self) -> &'static str {
         match self {
             Deliberate::InvalidUtf8 => "A string that is not UTF-8",
@@ -224,7 +225,7 @@ mod tests {
     #[test]
     fn deliberate_differences_are_documented() {
         use Deliberate::*;
-        let page = include_str!("../../../../../docs/COMPAT.md");
+        let page = include_str!("../../../../../docs/reference/compatibility.md");
 
         for deliberate in
             [InvalidUtf8, UnknownFields, TxnReadsMissingRevision, CompactionOfRecreatedKey]

@@ -1,5 +1,5 @@
 //! `etcdutl shadow`: applies a running member's log with oxetcd's state machine, and compares the
-//! results with the member's. `docs/operations/shadow.md` is the guide.
+//! results with the member's. `docs/manual/migrate.md` is the guide.
 //!
 //! ```text
 //! snapshot file ─► scratch store ◄─ committed entries ◄─ wal::Follower ◄─ the member's WAL

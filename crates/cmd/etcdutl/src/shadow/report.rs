@@ -50,8 +50,11 @@ impl Difference {
         let mut text = format!("{}, because of {cause}", self.what);
 
         if let Some(deliberate) = self.deliberate {
-            let _ =
-                write!(text, "\n  This is deliberate; see \"{}\" in COMPAT.md.", deliberate.case());
+            let _ = write!(
+                text,
+                "\n  This is deliberate; see \"{}\" in compatibility.md.",
+                deliberate.case()
+            );
         }
         if shows_data && !self.data.is_empty() {
             let _ = write!(text, "\n  {}", self.data);
@@ -149,7 +152,7 @@ impl Report {
         let Position { committed, compared, .. } = self.position;
 
         if self.unexplained() > 0 {
-            (1, "oxetcd differs from the member. See \"Differences\" in docs/operations/shadow.md.")
+            (1, "oxetcd differs from the member. See docs/reference/migration.md#differences.")
         } else if self.is_member_oxetcd {
             (EXIT_INCOMPLETE, "The member runs oxetcd, so this was no comparison with Go etcd.")
         } else if self.is_wal_stale {

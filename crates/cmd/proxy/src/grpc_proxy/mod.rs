@@ -14,7 +14,7 @@
 //! ```
 //! Invariants: every request is forwarded with the caller's own auth token, and the proxy has no
 //! permissions of its own. [`memory`] bounds what a slow client can make the proxy hold. See
-//! docs/COMPAT.md for differences from Go etcd's proxy.
+//! docs/reference/compatibility.md for differences from Go etcd's proxy.
 
 mod cache;
 mod call;

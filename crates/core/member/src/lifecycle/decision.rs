@@ -1,4 +1,4 @@
-//! Decides how a member with a WAL starts. `docs/design/recovery.md` explains each row.
+//! Decides how a member with a WAL starts. `docs/internals/recovery.md` gives the reasons.
 
 /// What `inspect` has found, and the flags that matter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

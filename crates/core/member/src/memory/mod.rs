@@ -1,7 +1,7 @@
 //! Keeps the memory that clients cause within the limit of the process.
 //!
 //! [`cost`] estimates what a request needs before it runs, and the [`Accountant`] decides when it
-//! may have it. `docs/design/memory.md` explains the rules with examples.
+//! may have it. `docs/internals/overload.md` explains the rules with examples.
 
 mod accountant;
 pub mod cost;

@@ -1,7 +1,7 @@
 //! The sizes that derive from the memory limit of the process.
 //!
 //! Only the key index and the member's own buffers have fixed bounds. Clients get whatever those
-//! leave at the time; see `docs/design/memory.md`.
+//! leave at the time; see `docs/internals/overload.md`.
 
 use crate::consensus::apply::Publication;
 use crate::{Config, Member};

@@ -757,7 +757,8 @@ fn collect_effects(
 }
 
 /// After a compaction cancels a watcher, Go etcd ignores progress requests on its stream until the
-/// client also cancels it, which clients do not do. oxetcd responds (docs/COMPAT.md).
+/// client also cancels it, which clients do not do. oxetcd responds
+/// (docs/reference/compatibility.md).
 #[test]
 fn progress_is_reported_after_compaction_cancels_a_watcher() {
     let mut h = hub(1);

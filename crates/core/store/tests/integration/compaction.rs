@@ -185,7 +185,7 @@ fn compaction_removes_only_overwritten_records_of_a_txn() {
 
 /// If a txn deletes and then puts a key, compacting at that revision makes Go etcd delete the put's
 /// record but keep the key in its index. The next read of the key crashes that server
-/// (docs/COMPAT.md).
+/// (docs/reference/compatibility.md).
 #[test]
 fn key_deleted_and_put_in_one_txn_survives_compaction() {
     let mut world = World::new(Options::default());

@@ -59,7 +59,8 @@ pub(super) async fn serve(name: &str, query: &str, body: Incoming) -> Response<B
         "block" => contention("block", query).await,
         "mutex" => contention("mutex", query).await,
         "trace" => {
-            let text = "oxetcd does not support Go execution traces; see docs/COMPAT.md";
+            let text =
+                "oxetcd does not support Go execution traces; see docs/reference/compatibility.md";
             Err((StatusCode::NOT_IMPLEMENTED, text.to_owned()))
         }
         _ => Err((StatusCode::NOT_FOUND, "Unknown profile".to_owned())),

@@ -65,7 +65,7 @@ pub fn flags(page: &str) -> BTreeSet<Flag> {
     own.filter_map(flag).filter(|flag| flag.name != "--help").collect()
 }
 
-/// The flags that oxetcd adds to Go's commands. Each has a row in docs/COMPAT.md.
+/// The flags that oxetcd adds to Go's commands. Each has a row in docs/reference/compatibility.md.
 const OWN_FLAGS: [&str; 1] = ["--allow-stale"];
 
 /// Removes descriptions and examples from a help page, keeping names, value types and defaults.

@@ -34,7 +34,7 @@ pub struct Marks {
     /// it once it prints `END`.
     pub is_endless: bool,
     /// Set if the scenario line starts with `!`: oxetcd's output intentionally differs from Go's.
-    /// The text identifies the row of docs/COMPAT.md that explains why.
+    /// The text identifies the row of docs/reference/compatibility.md that explains why.
     pub differs: Option<String>,
 }
 

@@ -223,7 +223,8 @@ async fn all_attacks_together_stay_below_the_limit() {
 /// otherwise pass its limit by the difference.
 #[test]
 fn idle_watch_streams_use_no_more_than_they_reserve() {
-    /// What `docs/limits.md` states for an open call, and about 250 bytes for its headers.
+    /// What `docs/reference/limits.md` states for an open call, and about 250 bytes for its
+    /// headers.
     const RESERVED_BYTES: f64 = 12.25 * 1024.0;
 
     let dir = TempDir::new("stream-cost");

@@ -1,7 +1,7 @@
 //! Pins the formats that oxetcd adds to etcd's, with the files that release 0.1.0 wrote.
 //!
 //! A failure means that an upgrade or a rolling upgrade would break. Change the code, and never a
-//! file of a release. `docs/formats/README.md` says how a format can be extended.
+//! file of a release. `docs/reference/formats.md` says how a format can be extended.
 
 #![allow(clippy::disallowed_methods, reason = "the fixtures are real files")]
 

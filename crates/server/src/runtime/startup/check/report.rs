@@ -161,7 +161,7 @@ impl fmt::Display for Report {
             Severity::Warning => writeln!(f, "The check has passed with warnings."),
             Severity::Inconclusive => writeln!(f, "The check could not be completed."),
             Severity::Error => {
-                writeln!(f, "The check has failed. docs/errors.md explains each error.")
+                writeln!(f, "The check has failed. docs/reference/errors.md explains each error.")
             }
         }
     }
