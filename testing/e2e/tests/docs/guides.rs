@@ -1,17 +1,17 @@
 //! Runs the guides whose shell blocks form one script.
 
+use super::manual::{code_blocks, shell_blocks};
 use oxetcd_e2e::paths::{programs_dir, read_source, source};
 use oxetcd_e2e::process::stdout_of;
 use oxetcd_e2e::temp::TempDir;
 use std::process::Command;
 
-const TLS_GUIDE: &str = "docs/operations/tls.md";
-pub(super) const HARDENING_GUIDE: &str = "docs/security/hardening.md";
+pub(super) const TLS_GUIDE: &str = "Try TLS on one machine";
+pub(super) const USERS_GUIDE: &str = "Users and roles";
 
-/// Returns the `sh` code blocks of `guide`.
-pub(super) fn shell_blocks(guide: &str) -> Vec<String> {
-    let text = read_source(guide);
-    text.split("```").filter_map(|block| block.strip_prefix("sh\n")).map(str::to_owned).collect()
+/// Returns all `sh` code blocks of `page` as one script.
+fn page_script(page: &str) -> String {
+    code_blocks(&read_source(page), "sh").concat()
 }
 
 /// Runs `script` and returns its output. It gets its own network namespace for the guides' fixed
@@ -39,15 +39,32 @@ fn run_script(script: &str) -> Option<String> {
 
 #[test]
 fn getting_started_survives_each_loss() {
-    let script = shell_blocks("docs/getting-started.md").concat();
+    let script = page_script("docs/manual/start.md");
     let Some(output) = run_script(&script) else { return };
     assert!(output.contains("create config/color\ncreate config/size\n"), "{output}");
     assert!(output.ends_with("config/color\nblue\nconfig/size\nlarge\n"), "{output}");
 }
 
 #[test]
+fn application_guide_shows_each_pattern() {
+    let script = format!("exec 2>&1\n{}", page_script("docs/manual/applications.md"));
+    let Some(output) = run_script(&script) else { return };
+
+    for expected in [
+        r#""value":"Ymx1ZQ==""#,
+        "SUCCESS\n",
+        "\"Revision\" : 3\nOK\nPUT\nconfig/size\nlarge\n",
+        "watch was canceled (etcdserver: mvcc: required revision has been compacted)\n",
+        "config/color\ngreen\nconfig/size\nsmall\n",
+        " revoked\nlocked with token 8\nnode-1\n",
+    ] {
+        assert!(output.contains(expected), "{expected}\n{output}");
+    }
+}
+
+#[test]
 fn standby_guide_survives_the_loss_of_a_region_and_switches_back() {
-    let script = shell_blocks("docs/operations/standby.md").concat();
+    let script = page_script("docs/manual/standby.md");
     let Some(output) = run_script(&script) else { return };
     assert!(output.contains("It has applied revision 2. Later writes"), "{output}");
     assert!(output.ends_with("config/color\nblue\nconfig/size\nlarge\n"), "{output}");
@@ -88,7 +105,7 @@ fn permission_check(user: &str, command: &str, is_allowed: bool) -> String {
 
 #[test]
 fn hardening_guide_grants_exactly_the_documented_permissions() {
-    let mut hardening = shell_blocks(HARDENING_GUIDE);
+    let mut hardening = shell_blocks(USERS_GUIDE);
     let remove_worker = hardening.pop().expect("the guide has no commands");
     let mut script = shell_blocks(TLS_GUIDE).concat() + &hardening.concat();
 

@@ -4,6 +4,7 @@ mod claims;
 mod errors;
 mod examples;
 mod guides;
+mod manual;
 mod migrate;
 mod packaging;
 mod runbooks;

@@ -1,12 +1,14 @@
-//! Runs each section of docs/operations/runbooks.md and checks the data afterwards. Each machine is
-//! simulated by a directory and an IP address in a network namespace, which requires root.
+//! Runs the manual's runbooks, which are its sections with prompts such as `m1$`, and checks the
+//! data afterwards. Each machine is simulated by a directory and an IP address in a network
+//! namespace, which requires root.
 
 mod tls;
 
+use super::manual::{code_blocks, section, sections, shell_blocks};
 use crate::tools::{ToolOutput, our_etcdctl, retry_on_election};
 use oxetcd_e2e::cluster::CLUSTER_TIMEOUT;
 use oxetcd_e2e::net::{self, Net};
-use oxetcd_e2e::paths::{oxetcd_binary, read_source, source};
+use oxetcd_e2e::paths::{oxetcd_binary, source};
 use oxetcd_e2e::process::{Launch, Server, run, text};
 use oxetcd_e2e::temp::TempDir;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +18,6 @@ use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-const DOCUMENT: &str = "docs/operations/runbooks.md";
-const BACKUP_GUIDE: &str = "docs/operations/backup.md";
 const ADDRESSES: [&str; 4] = ["10.0.0.11", "10.0.0.12", "10.0.0.13", "10.0.0.14"];
 const MACHINES: [&str; 5] = ["m1", "m2", "m3", "m4", "admin"];
 /// Index of the machine that has the CAs and runs no member.
@@ -35,42 +35,34 @@ exec sh -c "$(echo "$*" | sed "s|/admin/etc/|/$host/etc/|g")""#;
 /// Stand-in for `scp FILE... HOST:PATH`. Like scp, cp keeps the owner of an existing file.
 const SCP: &str = r#"exec cp $(echo "$*" | sed -E 's| (m.):(.*)/admin/| \2/\1/|')"#;
 
-/// Returns the language and contents of each code block in Markdown text.
-fn code_blocks(markdown: &str) -> impl Iterator<Item = (&str, &str)> {
-    markdown.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'))
+/// Returns the manual's shell block that starts with `prefix`, in the section `heading`.
+fn block(heading: &str, prefix: &str) -> String {
+    let found = shell_blocks(heading).into_iter().find(|code| code.starts_with(prefix));
+    found.unwrap_or_else(|| panic!("no block of {heading} begins with {prefix}"))
 }
 
-/// Returns the code block of the document that starts with `prefix`.
-fn block(prefix: &str) -> String {
-    let doc = read_source(DOCUMENT);
-    let found = code_blocks(&doc).map(|(_, code)| code).find(|code| code.starts_with(prefix));
-    found.unwrap_or_else(|| panic!("no block begins with {prefix}")).to_owned()
-}
-
-/// Returns the text of a document's section.
-fn section(document: &str, heading: &str) -> String {
-    let doc = read_source(document);
-    let (_, after) = doc
-        .split_once(&format!("\n## {heading}\n"))
-        .unwrap_or_else(|| panic!("no chapter {heading}"));
-    after.split("\n## ").next().expect("split yields at least one item").to_owned()
-}
-
-/// Returns the machine index and command of each line in a section's code blocks.
+/// Returns the machine index and command of each line in a section's blocks without a language. A
+/// line such as `m1,m2$ command` yields one command for each machine.
 fn lines(heading: &str) -> Vec<(usize, String)> {
-    let section = section(DOCUMENT, heading);
-
-    // Blocks without a language have lines of the form `m1$ command`.
-    let blocks = code_blocks(&section).filter(|(language, _)| language.is_empty());
-    let commands = blocks.flat_map(|(_, code)| code.lines()).map(|line| {
-        let (machine, command) =
+    let mut commands = Vec::new();
+    for line in code_blocks(&section(heading), "").concat().lines() {
+        let (machines, command) =
             line.split_once("$ ").unwrap_or_else(|| panic!("{line}: missing machine prompt"));
-        let index = MACHINES.iter().position(|name| *name == machine);
-        (index.unwrap_or_else(|| panic!("{line}: invalid machine name")), command.to_owned())
-    });
-    let commands: Vec<_> = commands.collect();
+
+        for machine in machines.split(',') {
+            let index = MACHINES.iter().position(|name| *name == machine);
+            let index = index.unwrap_or_else(|| panic!("{line}: invalid machine name"));
+            commands.push((index, command.to_owned()));
+        }
+    }
+
     assert!(!commands.is_empty(), "{heading} has no commands");
     commands
+}
+
+/// Returns the lines of a recovery, followed by those that let the lost members join again.
+fn recovery_lines(heading: &str) -> Vec<(usize, String)> {
+    [lines(heading), lines("Let the others join")].concat()
 }
 
 /// Writes an executable shell script, used as a stand-in for an installed program.
@@ -99,14 +91,11 @@ impl RunbookEnv {
         if secure {
             env.run_section("Set up TLS");
         } else {
-            for n in 0..members {
-                env.systemctl(n, "start --no-block etcd");
-            }
-            env.wait_for_starts();
+            env.run_on_members("Start three members");
         }
 
         env.etcdctl(&format!("put {} {}", KEPT.0, KEPT.1));
-        env.run_section("Back up");
+        env.run_section("Save a snapshot file");
         env.etcdctl("put /registry/later that");
         env
     }
@@ -142,7 +131,7 @@ impl RunbookEnv {
         script(&shared.join("bin/ssh"), SSH);
         script(&shared.join("bin/scp"), SCP);
 
-        let common = block("ETCD_NAME=m1");
+        let common = block("Start three members", "ETCD_NAME=m1");
         for (n, address) in ADDRESSES.iter().enumerate() {
             let for_member = |line: &str| match line.starts_with("ETCD_INITIAL_CLUSTER=") {
                 true if self.members == 1 => {
@@ -154,7 +143,7 @@ impl RunbookEnv {
             let mut file =
                 common.lines().map(for_member).collect::<Vec<_>>().join("\n") + "\n" + settings;
             if self.secure {
-                file = file.replace("http:", "https:") + &block("ETCD_CERT_FILE");
+                file = file.replace("http:", "https:") + &block("Set up TLS", "ETCD_CERT_FILE");
             }
             for dir in ["etc/default", "var/lib/etcd"] {
                 std::fs::create_dir_all(self.machine(n).join(dir))
@@ -192,8 +181,8 @@ impl RunbookEnv {
         command.current_dir(self.machine(n)).args([format!("PATH={path}"), self.endpoints()]);
         let mut script = line.to_owned();
         if self.secure && n == ADMIN {
-            script.insert_str(0, &block("members="));
-            command.args(block("export ETCDCTL_CACERT").split_whitespace().skip(1));
+            script.insert_str(0, &block("Renew certificates", "members="));
+            command.args(block("Set up TLS", "export ETCDCTL_CACERT").split_whitespace().skip(1));
         }
 
         command.args(["bash", "-e", "-o", "pipefail", "-c", &self.map_paths(n, &script)]);
@@ -205,9 +194,9 @@ impl RunbookEnv {
         }
     }
 
-    /// Returns the document's `ETCDCTL_ENDPOINTS` assignment, limited to the members in use.
+    /// Returns the manual's `ETCDCTL_ENDPOINTS` assignment, limited to the members in use.
     fn endpoints(&self) -> String {
-        let line = block("export ETCDCTL_ENDPOINTS");
+        let line = block("Start three members", "export ETCDCTL_ENDPOINTS");
         let (name, all) =
             line.trim().trim_start_matches("export ").split_once('=').expect("expected NAME=VALUE");
         let first = all.split(',').take(self.members).collect::<Vec<_>>().join(",");
@@ -300,9 +289,18 @@ impl RunbookEnv {
         self.run_lines(lines(heading));
     }
 
+    /// Runs the lines of a section whose machines are in use, and waits for the members' starts.
+    fn run_on_members(&mut self, heading: &str) {
+        let mut commands = lines(heading);
+        commands.retain(|(n, _)| *n < self.members);
+
+        self.run_lines(commands);
+        self.wait_for_starts();
+    }
+
     fn run_lines(&mut self, lines: Vec<(usize, String)>) {
         for (mut n, mut line) in lines {
-            // The document's introduction gives these two rules for TLS.
+            // "Set up TLS" ends with these two rules.
             if self.secure {
                 line = line.replace("http://", "https://");
                 if line.starts_with("etcdctl ") {
@@ -357,7 +355,7 @@ fn backup_runbook_saves_snapshot() {
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
         std::fs::remove_file(env.dir.join("backup/etcd.db")).expect("failed to remove the file");
-        env.run_section("Back up");
+        env.run_section("Save a snapshot file");
         env.check(3, KEPT.0, Some(KEPT.1));
         assert!(env.dir.join("backup/etcd.db").is_file());
     });
@@ -367,7 +365,7 @@ fn backup_runbook_saves_snapshot() {
 fn one_member_is_restored() {
     on_machines(|| {
         let mut env = RunbookEnv::new(1, false, "");
-        env.run_section("Restore a cluster of one member");
+        env.run_on_members("Restore a snapshot file");
         env.check_restored(1);
     });
 }
@@ -377,7 +375,7 @@ fn three_members_are_restored() {
     oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
-        env.run_section("Restore a cluster of three members");
+        env.run_on_members("Restore a snapshot file");
         env.check_restored(3);
     });
 }
@@ -390,7 +388,7 @@ fn quorum_is_restored_by_restarting_a_member() {
         env.server(2).kill();
         // Leave the third member down and exclude it from the endpoints.
         env.members = 2;
-        env.run_section("Lost quorum");
+        env.run_section("Start the members that are down");
         env.check(2, "/registry/later", Some("that"));
     });
 }
@@ -405,7 +403,7 @@ fn cluster_is_recovered_in_one_command() {
         env.lose_disk(2);
         env.shell_ok(0, "until etcdctl cluster recover --dry-run --command-timeout=1s; do :; done");
 
-        let mut commands = lines("Permanently lost quorum");
+        let mut commands = recovery_lines("Recover from a running member");
         commands[0].1 += " <<<recover";
         commands.retain(|(_, line)| !line.contains("ETCD_JOIN"));
         env.run_lines(commands);
@@ -436,16 +434,13 @@ fn cluster_is_restored_to_a_time_and_then_recovered_without_autopilot() {
         // An earlier replacement leaves this setting, with which m1 would not restore.
         env.shell_ok(0, "echo ETCD_JOIN=http://10.0.0.12:2380 >>/etc/default/etcd");
 
-        // Each shell block is one step, which runs on all hosts.
-        let guide = section(BACKUP_GUIDE, "Restore a cluster")
-            .replace("s3://my-bucket/production", url)
-            .replace("2027-01-03T11:59:17Z", &time);
-        for (_, step) in code_blocks(&guide).filter(|(language, _)| *language == "sh") {
-            for n in 0..3 {
-                env.run_lines(step.lines().map(|line| (n, line.to_owned())).collect());
-            }
-            env.wait_for_starts();
+        let mut commands = lines("Restore the continuous backup");
+        for (_, line) in &mut commands {
+            *line = line.replace("s3://my-bucket/production", url);
+            *line = line.replace("2027-01-03T11:59:17Z", &time);
         }
+        env.run_lines(commands);
+        env.wait_for_starts();
         env.check(3, "/registry/later", Some("that"));
 
         // m3 keeps its old data, which the runbook must move away.
@@ -453,7 +448,7 @@ fn cluster_is_restored_to_a_time_and_then_recovered_without_autopilot() {
         env.server(2).kill();
         env.shell_ok(0, "until etcdctl cluster recover --dry-run --command-timeout=1s; do :; done");
 
-        let mut commands = lines("Permanently lost quorum");
+        let mut commands = recovery_lines("Recover from a running member");
         commands[0].1 += " --yes";
         env.run_lines(commands);
         env.check(3, "/registry/later", Some("that"));
@@ -468,7 +463,7 @@ fn cluster_is_rebuilt_after_permanent_quorum_loss() {
         env.check(3, "/registry/later", Some("that"));
         env.server(1).kill();
         env.server(2).kill();
-        env.run_section("Recover stopped members");
+        env.run_lines(recovery_lines("Recover from a stopped member"));
         env.check(3, KEPT.0, Some(KEPT.1));
         env.check(3, "/registry/later", Some("that"));
     });
@@ -493,7 +488,7 @@ fn autopilot_regrows_a_recovered_cluster_without_join() {
         env.check(3, "/registry/later", Some("that"));
         env.server(1).kill();
         env.server(2).kill();
-        let mut commands = lines("Recover stopped members");
+        let mut commands = recovery_lines("Recover from a stopped member");
         commands.retain(|(_, line)| !line.contains("ETCD_JOIN"));
         env.run_lines(commands);
         env.check(3, "/registry/later", Some("that"));
@@ -528,7 +523,7 @@ fn cluster_recovers_from_exceeded_quota() {
             }
             assert!(Instant::now() < deadline, "{output:?}");
         }
-        env.run_section("The quota is full");
+        env.run_section("The database is full");
         while !env.etcdctl("alarm list").is_empty() {
             assert!(Instant::now() < deadline, "the alarm was not cleared");
             std::thread::sleep(std::time::Duration::from_millis(200));
@@ -545,7 +540,7 @@ fn binaries_are_upgraded() {
     oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
-        env.run_section("Upgrade and downgrade");
+        env.run_section("Upgrade the members");
         env.check(3, "/registry/later", Some("that"));
         for n in 0..3 {
             let program = std::fs::read(env.machine(n).join("usr/local/bin/etcd"))
@@ -559,29 +554,34 @@ fn binaries_are_upgraded() {
 }
 
 /// The heading of each runbook, with the test that runs it.
-const TESTS: [(&str, fn()); 15] = [
-    ("Back up", backup_runbook_saves_snapshot),
-    ("Restore a cluster of one member", one_member_is_restored),
-    ("Restore a cluster of three members", three_members_are_restored),
-    ("Lost quorum", quorum_is_restored_by_restarting_a_member),
-    ("Permanently lost quorum", cluster_is_recovered_in_one_command),
-    ("Recover stopped members", cluster_is_rebuilt_after_permanent_quorum_loss),
+const TESTS: [(&str, fn()); 17] = [
+    ("Start three members", backup_runbook_saves_snapshot),
+    ("Save a snapshot file", backup_runbook_saves_snapshot),
+    ("Restore a snapshot file", three_members_are_restored),
+    (
+        "Restore the continuous backup",
+        cluster_is_restored_to_a_time_and_then_recovered_without_autopilot,
+    ),
+    ("Start the members that are down", quorum_is_restored_by_restarting_a_member),
+    ("Recover from a running member", cluster_is_recovered_in_one_command),
+    ("Recover from a stopped member", cluster_is_rebuilt_after_permanent_quorum_loss),
+    ("Let the others join", cluster_is_rebuilt_after_permanent_quorum_loss),
     ("Replace a member with autopilot", autopilot_replaces_a_member),
     ("Replace a member", a_member_is_replaced),
-    ("The quota is full", cluster_recovers_from_exceeded_quota),
+    ("The database is full", cluster_recovers_from_exceeded_quota),
     ("Set up TLS", tls::members_restart_after_renewal),
     ("Add a member with TLS", tls::hardened_cluster_replaces_and_adds_members),
     ("Renew certificates", tls::members_restart_after_renewal),
     ("Rotate the CA", tls::rotation_survives_restarts_and_a_later_renewal),
     ("Move from one CA to two", tls::cluster_moves_to_two_cas_without_downtime),
-    ("Upgrade and downgrade", binaries_are_upgraded),
+    ("Upgrade the members", binaries_are_upgraded),
 ];
 
 #[test]
 fn every_runbook_has_a_test() {
-    let doc = read_source(DOCUMENT);
-    let headings: BTreeSet<&str> =
-        doc.lines().filter_map(|line| line.strip_prefix("## ")).collect();
+    let mut runbooks = sections();
+    runbooks.retain(|(_, text)| code_blocks(text, "").concat().contains("$ "));
+    let headings = BTreeSet::from_iter(runbooks.iter().map(|(heading, _)| heading.as_str()));
 
     let tested = BTreeSet::from(TESTS.map(|(heading, _test)| heading));
     assert_eq!(headings, tested, "test each runbook, and list it in TESTS");

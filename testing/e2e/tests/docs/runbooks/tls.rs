@@ -1,8 +1,11 @@
 //! Runs the runbooks one after another on clusters with TLS. The tests restart members, because
 //! open connections hide an untrusted certificate.
 
-use super::{ADDRESSES, ADMIN, ETCD_UID, KEPT, RunbookEnv, block, lines, on_machines};
-use crate::docs::guides::{HARDENING_GUIDE, shell_blocks};
+use super::{
+    ADDRESSES, ADMIN, ETCD_UID, KEPT, RunbookEnv, block, lines, on_machines, recovery_lines,
+};
+use crate::docs::guides::{TLS_GUIDE, USERS_GUIDE};
+use crate::docs::manual::shell_blocks;
 use oxetcd_e2e::paths::read_source;
 
 /// Creates `certs` with one CA, which has also signed the peer certificate.
@@ -16,7 +19,7 @@ const CREATE_ONE_CA: &str = "
 /// Starts three members with TLS, and follows the hardening guide.
 fn hardened_cluster(settings: &str) -> RunbookEnv {
     let env = RunbookEnv::new(3, true, settings);
-    env.shell_ok(ADMIN, &shell_blocks(HARDENING_GUIDE).concat());
+    env.shell_ok(ADMIN, &shell_blocks(USERS_GUIDE).concat());
     env
 }
 
@@ -78,7 +81,7 @@ fn paste(env: &RunbookEnv, heading: &str, prelude: &str) {
 #[test]
 fn debian_defaults_match_the_runbook() {
     let defaults = read_source("packaging/debian/default");
-    for setting in block("ETCD_CERT_FILE").lines() {
+    for setting in block("Set up TLS", "ETCD_CERT_FILE").lines() {
         assert!(defaults.contains(&format!("#{setting}\n")), "{setting}");
     }
 }
@@ -87,7 +90,7 @@ fn debian_defaults_match_the_runbook() {
 pub(super) fn members_restart_after_renewal() {
     on_machines(|| {
         // Create the certificates as the TLS guide does, instead of with the runbook's first line.
-        let guide = shell_blocks("docs/operations/tls.md");
+        let guide = shell_blocks(TLS_GUIDE);
         let mut setup = lines("Set up TLS");
         setup[0] = (ADMIN, guide[0].replace("127.0.0.1", &ADDRESSES[..3].join(",")));
 
@@ -238,11 +241,11 @@ fn hardened_cluster_is_restored_and_upgraded() {
         let mut env = hardened_cluster("");
         env.etcdctl("del /registry/later");
         env.check(3, "/registry/later", None);
-        env.run_section("Back up");
+        env.run_section("Save a snapshot file");
         env.etcdctl("put /registry/later that");
 
-        env.run_section("Restore a cluster of three members");
-        env.run_section("Upgrade and downgrade");
+        env.run_on_members("Restore a snapshot file");
+        env.run_section("Upgrade the members");
         env.check_restored(3);
         check_permissions(&env);
     });
@@ -282,7 +285,7 @@ fn hardened_cluster_recovers_from_lost_quorum() {
         let dry_run = format!("etcdctl cluster recover {user} --dry-run --command-timeout=2s");
         env.shell_ok(ADMIN, &format!("until {dry_run}; do :; done"));
 
-        let mut commands = lines("Permanently lost quorum");
+        let mut commands = recovery_lines("Recover from a running member");
         commands[0].1 += &format!(" {user} --yes");
         commands.retain(|(_, line)| !line.contains("ETCD_JOIN"));
         env.run_lines(commands);
@@ -290,7 +293,7 @@ fn hardened_cluster_recovers_from_lost_quorum() {
 
         env.server(1).kill();
         env.server(2).kill();
-        env.run_section("Recover stopped members");
+        env.run_lines(recovery_lines("Recover from a stopped member"));
         env.check(3, "/registry/later", Some("that"));
         check_permissions(&env);
     });
