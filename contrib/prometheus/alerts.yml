@@ -47,6 +47,24 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has no leader.'
           runbook: docs/reference/alerts.md#etcdnoleader
+      - alert: EtcdMemberWaits
+        expr: |
+          oxetcd_waiting_for_entries + oxetcd_fenced > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} withholds its vote. Start all members with their data, or run etcdctl cluster resume.'
+          runbook: docs/reference/alerts.md#etcdmemberwaits
+      - alert: EtcdWritesLost
+        expr: |
+          sum without (action) (increase(oxetcd_automatic_actions_total{action="accept_loss"}[15m])) > 0
+          or oxetcd_foreign_peers > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} reports that acknowledged writes may be lost.'
+          runbook: docs/reference/alerts.md#etcdwriteslost
       - alert: EtcdLeaderUnstable
         expr: |
           max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4

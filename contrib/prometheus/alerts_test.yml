@@ -18,6 +18,25 @@ tests:
         eval_time: 80m
         exp_samples: []
 
+  - name: a wait is reported, and so is the loss that ends it
+    interval: 1m
+    input_series:
+      - {series: 'oxetcd_waiting_for_entries{job="etcd", instance="m1"}', values: 1x10 0x40}
+      - {series: 'oxetcd_fenced{job="etcd", instance="m1"}', values: 0x50}
+      - {series: 'oxetcd_automatic_actions_total{job="etcd", instance="m1", action="accept_loss"}', values: 0x10 1x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="EtcdMemberWaits"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="EtcdWritesLost"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 45m
+        exp_samples: []
+
   - name: other learners should be promoted
     interval: 1m
     input_series:
