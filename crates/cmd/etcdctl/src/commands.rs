@@ -295,7 +295,6 @@ const SNAPSHOT: Command = Command {
         Command {
             usage: "save <filename>",
             short: "Stores an etcd node backend snapshot to a given file",
-            flags: snapshot::SAVE_FLAGS,
             run: Some(snapshot::save),
             ..Command::EMPTY
         },

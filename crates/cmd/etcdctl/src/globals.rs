@@ -211,15 +211,12 @@ impl Ctl {
         })
     }
 
-    /// Like `open`, for `snapshot save`, which logs under another name and has `--allow-stale`.
+    /// Like `open`, for `snapshot save`, which logs under another name.
     ///
     /// # Errors
     /// Fails like [`Ctl::open`].
     pub fn open_for_snapshot(call: &mut Call) -> Result<Ctl, Exit> {
-        let reaches_unready = call.parsed.is_true("allow-stale");
-        Ctl::set_up(call, Some("client"), |config| {
-            Client::connect(Config { reaches_unready, ..config })
-        })
+        Ctl::set_up(call, Some("client"), Client::connect)
     }
 
     fn set_up<F: Future<Output = Result<Client, Error>>>(

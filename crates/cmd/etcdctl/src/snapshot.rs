@@ -4,18 +4,13 @@
 use crate::globals::Ctl;
 use crate::log;
 use cli::progress::Progress;
-use cli::{Call, Exit, Flag, eprint_line, print};
+use cli::{Call, Exit, eprint_line, print};
 use client::snapshot::{self, SavedSnapshot};
 use client::{Client, SaveError};
 use gocompat::log_string;
 use std::fs::File;
 use std::path::Path;
 use std::time::Instant;
-
-pub const SAVE_FLAGS: &[Flag] = &[Flag::switch(
-    "allow-stale",
-    "Also save from a restarted member that finds no leader, whose data may be old",
-)];
 
 /// Runs `snapshot save FILE`.
 pub fn save(call: &mut Call) -> Result<(), Exit> {

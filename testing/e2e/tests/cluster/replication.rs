@@ -414,12 +414,11 @@ fn member_restarted_without_a_quorum_is_hidden_from_ordinary_clients() {
     // Member 0 stops gracefully, because a crash could lose its commit index and hide the put.
     cluster.kill(1);
     cluster.stop(0);
-    let _restarted = cluster.launch(0).spawn();
+    let restarted = cluster.launch(0).spawn();
 
-    // This succeeds only when the member has given up waiting for a leader.
+    assert!(restarted.wait_for_log("serving client traffic", CLUSTER_TIMEOUT));
     let save = format!("snapshot save {}", dir.join("saved.db").display());
-    etcdctl.ok(&format!("{save} --allow-stale"));
-    etcdctl.fails(&format!("{save} --command-timeout=3s"), "deadline exceeded");
+    etcdctl.fails(&format!("{save} --command-timeout=3s"), "etcdutl recover");
     etcdctl.fails("get k --consistency=s --command-timeout=1s", "deadline exceeded");
 
     let request = |text: &str| {

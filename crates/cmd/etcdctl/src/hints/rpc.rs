@@ -40,8 +40,7 @@ pub fn hint(context: &HintContext, probe: &Probe) -> Option<String> {
 pub fn unready_hint(context: &HintContext) -> String {
     let save = match context.command.as_str() {
         "snapshot save" => {
-            ". To save the data that it has, add --allow-stale, and use root's client certificate \
-             instead of a password"
+            ". To use the data that it has, stop it and run: etcdutl recover DATA-DIR"
         }
         _ => "",
     };

@@ -65,9 +65,6 @@ pub fn flags(page: &str) -> BTreeSet<Flag> {
     own.filter_map(flag).filter(|flag| flag.name != "--help").collect()
 }
 
-/// The flags that oxetcd adds to Go's commands. Each has a row in docs/reference/compatibility.md.
-const OWN_FLAGS: [&str; 1] = ["--allow-stale"];
-
 /// Removes descriptions and examples from a help page, keeping names, value types and defaults.
 pub fn strip_descriptions(page: &str) -> String {
     let line = |line: &str| {
@@ -95,8 +92,7 @@ pub fn strip_descriptions(page: &str) -> String {
     let is_list = |line: &str| line == "Flags:" || line == "Available Commands:";
     let after_examples =
         page.lines().skip_while(|line| *line != "Examples:").skip_while(|line| !is_list(line));
-    let lines = head.chain(usage).chain(after_examples).map(line);
-    lines.filter(|line| !OWN_FLAGS.contains(&line.as_str())).collect::<Vec<_>>().join("\n")
+    head.chain(usage).chain(after_examples).map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns the commands and flags that no test scenario uses.
