@@ -415,11 +415,12 @@ pub fn apply_environment(call: &mut Call) -> Result<(), Exit> {
         // An empty environment variable does not set its flag.
         let flag = flag.filter(|flag| !value.is_empty() || call.parsed.is_set(flag.name));
         match flag {
+            // Unlike Go's etcdctl, leave out the value, which may be a password.
             None => log::warn(
                 "",
                 "flags/flag.go:94",
                 "unrecognized environment variable",
-                &[("environment-variable", log_string(&format!("{name}={value}")))],
+                &[("environment-variable", log_string(&name))],
             ),
             Some(flag) if call.parsed.is_set(flag.name) => log::warn(
                 "",

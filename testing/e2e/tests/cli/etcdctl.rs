@@ -732,6 +732,22 @@ fn invalid_env_var_keeps_flag_default() {
     }
 }
 
+#[test]
+fn unknown_variables_are_logged_without_their_values() {
+    let dir = TempDir::new("secret-variables");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let line = split_args(&format!("--endpoints={} --debug put a b", server.client_address()));
+
+    for variable in ["ETCDCTL_USERNAME", "ETCDCTL_DEST_PASSWORD", "ETCDCTL_PASWORD"] {
+        let variables = [(variable, "root:hunter2")];
+        let output = run_tool(&our_etcdctl(), dir.path(), &variables, &line, b"");
+
+        assert_eq!(output.code, Some(0), "{output:?}");
+        let field = format!(r#""environment-variable":"{variable}""#);
+        assert!(output.err.contains(&field) && !output.err.contains("hunter2"), "{output:?}");
+    }
+}
+
 /// A removed flag produces a hint with its replacement, which can depend on the command.
 #[test]
 fn removed_flags_hint_at_their_replacements() {

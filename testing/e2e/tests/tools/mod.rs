@@ -146,6 +146,7 @@ pub fn mask_output(output: &str, names: &[(String, &str)]) -> String {
     }
     output = remove_between(&output, "\"ts\":\"", "\"");
     output = remove_between(&output, "LocalAddr: '", "'");
+    output = without_variable_values(&output);
     output = remove_between(&output, ",\"stacktrace\":\"", "\"");
     output = remove_between(&output, "etcd-endpoints://0x", "/")
         .replace("etcd-endpoints://0x/", "etcd-endpoints://");
@@ -165,6 +166,15 @@ pub fn mask_output(output: &str, names: &[(String, &str)]) -> String {
     }
     out.pop();
     out
+}
+
+/// Removes the value that Go's etcdctl logs after the name of an unknown environment variable.
+fn without_variable_values(output: &str) -> String {
+    let strip = |line: &str| match line.contains(r#""environment-variable":"#) {
+        true => remove_between(line, "=", "\"").replace("=\"", "\""),
+        false => line.to_owned(),
+    };
+    output.split_inclusive('\n').map(strip).collect()
 }
 
 fn mask_word(word: &str) -> &str {
