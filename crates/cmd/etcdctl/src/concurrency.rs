@@ -29,6 +29,7 @@ pub static ELECT_FLAGS: &[Flag] = &[Flag::switch("listen", "observation mode").s
 const ELECTION_TTL: i64 = 60;
 
 const EXPIRED: &str = "session expired";
+const LOST: &str = "session expired: the lock was lost while the command ran";
 const ELECTION_EXPIRED: &str = "elect: session expired";
 
 /// Listens for SIGINT and SIGTERM.
@@ -144,25 +145,21 @@ fn locked_command(guard: &MutexGuard, program: &[u8], arguments: &[Vec<u8>]) -> 
 }
 
 /// Runs the child command to completion even if the lock is lost, because killing it could leave
-/// its work half done. The command's failure takes precedence over an unlock failure.
+/// its work half done. The command's failure takes precedence over a loss or an unlock failure.
 async fn run_locked(
     ctl: &Ctl,
     guard: MutexGuard,
     program: &[u8],
     mut command: Command,
 ) -> Result<(), Exit> {
-    let status = {
-        let mut running = pin!(command.status());
-        tokio::select! {
-            status = &mut running => status,
-            () = guard.lost() => {
-                eprint_line(format!("Warning: {EXPIRED}: another client may hold the lock now; waiting for the command to exit"));
-                running.await
-            }
+    let mut running = pin!(command.status());
+    let (status, released) = tokio::select! {
+        status = &mut running => (status, unlock_if_held(ctl, guard).await),
+        () = guard.lost() => {
+            eprint_line(format!("Warning: {EXPIRED}: another client may hold the lock now; waiting for the command to exit"));
+            (running.await, Err(Exit::error(LOST)))
         }
     };
-
-    let unlocked = ctl.with_timeout(guard.unlock()).await;
 
     let code = match &status {
         Ok(status) => status.code().map_or(255, |code| u8::try_from(code).unwrap_or(255)),
@@ -170,8 +167,18 @@ async fn run_locked(
     };
     match exec_error(program, &status) {
         Some(reason) => Err(Exit::with(code, reason)),
-        None => unlocked.map_err(rpc_error),
+        None => released,
     }
+}
+
+/// Releases the lock, or fails if it has been lost. The guard may not have heard of that yet.
+async fn unlock_if_held(ctl: &Ctl, guard: MutexGuard) -> Result<(), Exit> {
+    let response = ctl.timed().get(guard.key()).await.map_err(rpc_error)?;
+    if response.kvs.first().is_none_or(|kv| kv.create_revision != guard.revision()) {
+        return Err(Exit::error(LOST));
+    }
+
+    ctl.with_timeout(guard.unlock()).await.map_err(rpc_error)
 }
 
 /// Returns Go's error text for a child command that failed to start or exited unsuccessfully.

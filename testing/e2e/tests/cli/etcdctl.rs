@@ -1302,6 +1302,24 @@ fn lock_waits_for_child_and_propagates_exit_code() {
     release("lost");
     assert_eq!(lost.wait_for_exit().code(), Some(7));
 
+    // A command that succeeds does not hide the loss.
+    let unprotected = start("unprotected", 0);
+    let lease = unprotected.expect_prefix("held unprotected/");
+    assert_eq!(etcdctl(&format!("lease revoke {lease}")).code, Some(0));
+    unprotected.expect_stderr("another client may hold the lock now");
+    release("unprotected");
+    unprotected.expect_stderr("the lock was lost while the command ran");
+    assert_eq!(unprotected.wait_for_exit().code(), Some(1));
+
+    // The command ends before the paused etcdctl can hear of the loss.
+    let paused = start("paused", 0);
+    paused.expect_prefix("held paused/");
+    paused.signal(rustix::process::Signal::STOP);
+    assert_eq!(etcdctl("del --prefix paused/").code, Some(0));
+    release("paused");
+    paused.signal(rustix::process::Signal::CONT);
+    assert_eq!(paused.wait_for_exit().code(), Some(1));
+
     let completed = start("done", 0);
     completed.expect_prefix("held done/");
     release("done");
