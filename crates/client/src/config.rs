@@ -60,8 +60,8 @@ pub struct Config {
     /// How long a call waits for a connection before it fails with `Unavailable`. If `None`, it
     /// waits until its deadline.
     pub connect_wait: Option<Duration>,
-    /// Whether to also use an oxetcd member that has not caught up since its start. It has no
-    /// leader, or old data, so this is for tools that diagnose or recover a cluster.
+    /// Whether to also use an oxetcd member that has not caught up since its start. It shows
+    /// no keys, so this is for tools that diagnose or recover a cluster.
     pub reaches_unready: bool,
     /// Maximum request size, in bytes.
     pub send_bytes_max: usize,

@@ -128,14 +128,25 @@ pub struct WatchStream {
     pub taken: Arc<AtomicUsize>,
 }
 
+impl WatchStream {
+    /// Returns a stream that ends with `error`.
+    pub fn refused(error: api::Error) -> WatchStream {
+        let (outputs, responses) = mpsc::channel(1);
+        let _ = outputs.try_send(WatchOutput::Revoked(error));
+
+        let (requests, _) = mpsc::channel(1);
+        WatchStream { requests, responses, taken: Arc::default() }
+    }
+}
+
 /// A message from the member to a watch stream.
 #[derive(Debug)]
 pub enum WatchOutput {
     Response(Box<pb::WatchResponse>),
     /// A batch that expands to one response for each of its watchers.
     Burst(Burst),
-    /// The stream's credentials were revoked, or authentication was enabled and it has none.
-    /// Nothing follows.
+    /// The stream may not read, for example because its credentials were revoked, or because
+    /// authentication was enabled and it has none. Nothing follows.
     Revoked(api::Error),
 }
 

@@ -222,6 +222,20 @@ pub fn can_read_directly(
     is_serializable || is_current
 }
 
+/// Returns whether the response may show keys, values or leases on the strength of this member's
+/// own users and roles. A member that has not caught up refuses such a request, because it may have
+/// missed the entry that enabled auth or revoked a permission.
+pub fn reveals_data(request: &Request) -> bool {
+    match request {
+        Request::Txn(txn) => validate::is_read_only(txn),
+        Request::Range(_)
+        | Request::Snapshot(_)
+        | Request::LeaseTimeToLive(_)
+        | Request::LeaseLeases(_) => true,
+        _ => false,
+    }
+}
+
 /// Returns whether the response comes from local state alone. Such a request must wait until a
 /// member that has just started has caught up, or a client could see the revision or the membership
 /// at one address go backwards.

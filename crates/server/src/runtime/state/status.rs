@@ -195,6 +195,12 @@ impl Status {
         }
     }
 
+    /// Returns whether the member is hidden from ordinary clients. It then shows its keys to no
+    /// client, because it cannot know who may read them.
+    pub fn is_hidden(&self) -> bool {
+        !*self.visible.borrow()
+    }
+
     /// See [`grpc::MemberApi::visibility`].
     pub fn watch_visibility(&self) -> watch::Receiver<bool> {
         self.visible.subscribe()
@@ -210,7 +216,7 @@ impl Status {
     ///
     /// Only a replica's clients and diagnosing tools get here before that. Without a leader, the
     /// wait returns `true` once the member has had its data loaded for one request timeout, and the
-    /// caller serves stale data. The time spent loading is excluded, because a member with a large
+    /// caller serves stale state. The time spent loading is excluded, because a member with a large
     /// database would otherwise give up before the leader could reach it.
     pub async fn catch_up(&self) -> bool {
         let started = Instant::now();

@@ -26,7 +26,7 @@ use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
 use member::Responder as _;
 use member::audit::Category;
-use member::call::{can_read_directly, prefetch_for, reads_local_state};
+use member::call::{can_read_directly, prefetch_for, reads_local_state, reveals_data};
 use member::fair::{Class, Flow};
 use member::{Call, Input, Principal, Request, Response};
 use metrics::MemberStats;
@@ -111,6 +111,9 @@ impl Handler {
         // Clients retry this error at other members.
         let is_fenced = self.shared.status.is_fenced();
         if is_fenced && !matches!(request, Request::Status(_) | Request::MemberList(_)) {
+            return responder.respond(Err(api::Error::NoLeader));
+        }
+        if reveals_data(&request) && self.shared.status.is_hidden() {
             return responder.respond(Err(api::Error::NoLeader));
         }
 
@@ -388,6 +391,9 @@ impl grpc::MemberApi for Handler {
         let this = self.clone();
         let owner = caller.memory.clone().unwrap_or_default().owner();
         let opened = async move {
+            if this.shared.status.is_hidden() {
+                return Err(api::Error::NoLeader);
+            }
             if !this.shared.status.catch_up().await {
                 return Err(api::Error::Timeout);
             }
@@ -446,6 +452,10 @@ impl grpc::MemberApi for Handler {
     }
 
     fn watch(&self, caller: Caller, client: String, owner: grpc::Owner) -> WatchStream {
+        if self.shared.status.is_hidden() {
+            return WatchStream::refused(api::Error::NoLeader);
+        }
+
         let runtime = tokio::runtime::Handle::current();
         let handles = self.watch_handles.clone();
         self.streams.open(&runtime, caller, client, owner, handles, self.clone())

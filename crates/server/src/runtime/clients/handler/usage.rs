@@ -58,16 +58,29 @@ impl grpc::UsageApi for Handler {
         };
 
         let applied = self.shared.applied.clone();
-        Box::pin(self.readers.scan(move |yield_hook| Ok(limits.report(&applied, yield_hook))))
+        let is_hidden = self.shared.status.is_hidden();
+        Box::pin(self.readers.scan(move |yield_hook| {
+            let mut report = limits.report(&applied, yield_hook);
+            if is_hidden {
+                report.usages.clear();
+            }
+            Ok(report)
+        }))
     }
 
     fn activity(&self) -> BoxFuture<'_, Result<ActivityResponse, Error>> {
         Box::pin(async {
-            Ok(ActivityResponse {
-                version: env!("CARGO_PKG_VERSION").into(),
-                lagging_watchers: self.streams.lagging().await?,
-                ..self.shared.usage.report()
-            })
+            let version = env!("CARGO_PKG_VERSION").into();
+            let report = self.shared.usage.report();
+
+            // All other lists name keys.
+            if self.shared.status.is_hidden() {
+                let ActivityResponse { window_ms, clients, .. } = report;
+                return Ok(ActivityResponse { version, window_ms, clients, ..Default::default() });
+            }
+
+            let lagging_watchers = self.streams.lagging().await?;
+            Ok(ActivityResponse { version, lagging_watchers, ..report })
         })
     }
 
@@ -90,6 +103,10 @@ impl grpc::UsageApi for Handler {
     }
 
     fn prefix_sizes(&self, request: SizeRequest) -> BoxFuture<'_, Result<SizeResponse, Error>> {
+        if self.shared.status.is_hidden() {
+            return Box::pin(std::future::ready(Err(Error::NoLeader)));
+        }
+
         let shared = self.shared.clone();
         Box::pin(self.readers.scan(move |yield_hook| {
             let applied = shared.applied.load_full();
