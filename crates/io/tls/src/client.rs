@@ -2,6 +2,7 @@
 
 use crate::errors::{alert_text, format_error};
 use crate::store::CertStore;
+use crate::stream::Stream;
 use crate::verify::{Verifier, VerifyDetails, VerifyReport};
 use crate::x509::{CertSummary, Certificate};
 use rustls::ClientConfig;
@@ -10,10 +11,8 @@ use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
 /// A TLS connector that always uses the current certificate files.
@@ -109,7 +108,11 @@ impl Client {
         let connector = TlsConnector::from(config);
 
         let connected = connector.connect(name, stream).await;
-        connected.map(ClientStream).map_err(|e| HandshakeError::from_io(&e, report.take()))
+        let details = report.take();
+        match connected {
+            Ok(stream) => Ok(Stream::new(stream, &self.store, details)),
+            Err(e) => Err(HandshakeError::from_io(&e, details)),
+        }
     }
 }
 
@@ -178,64 +181,15 @@ impl HandshakeErrorKind {
     }
 }
 
-/// A TLS connection to a server. Its I/O errors also use Go's messages, because in TLS 1.3 a
-/// rejected client certificate is reported only on the first read.
-#[derive(Debug)]
-pub struct ClientStream<S>(tokio_rustls::client::TlsStream<S>);
+/// A TLS connection to a server.
+pub type ClientStream<S> = Stream<tokio_rustls::client::TlsStream<S>>;
 
 impl<S> ClientStream<S> {
     /// Returns a summary of the server's leaf certificate.
     pub fn peer_cert(&self) -> Option<CertSummary> {
-        let (_, connection) = self.0.get_ref();
+        let (_, connection) = self.inner.get_ref();
         let leaf = connection.peer_certificates()?.first()?;
         // The certificate already parsed successfully during verification.
         Certificate::parse(leaf).ok().map(|leaf| leaf.summary())
-    }
-}
-
-fn with_go_error<T>(poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-    poll.map_err(|e| {
-        let is_tls_error = e.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
-        if is_tls_error { io::Error::new(e.kind(), format_error(&e)) } else { e }
-    })
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        with_go_error(Pin::new(&mut self.0).poll_read(cx, buffer))
-    }
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        with_go_error(Pin::new(&mut self.0).poll_write(cx, bytes))
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        with_go_error(Pin::new(&mut self.0).poll_flush(cx))
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        with_go_error(Pin::new(&mut self.0).poll_shutdown(cx))
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        parts: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        with_go_error(Pin::new(&mut self.0).poll_write_vectored(cx, parts))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
     }
 }

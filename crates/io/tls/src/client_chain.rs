@@ -1,7 +1,7 @@
 //! Verifies the certificates of an open connection again.
 //!
-//! A reload never affects established connections. A client whose CA is no longer trusted therefore
-//! works until it has to reconnect, which may be months later.
+//! Only a revocation ends an established connection. A client whose CA is no longer trusted
+//! therefore works until it has to reconnect, which may be months later.
 
 use crate::material::Material;
 use crate::rejection::RejectionKind;
@@ -47,7 +47,7 @@ struct Check {
 impl ClientChain {
     /// Returns the chain of the client of `stream`, or `None` if it has presented none.
     pub(crate) fn of<S>(stream: &ServerStream<S>, store: &Arc<CertStore>) -> Option<ClientChain> {
-        let (_, connection) = stream.get_ref();
+        let (_, connection) = stream.inner.get_ref();
         let certificates = connection.peer_certificates()?;
         // The certificate already parsed successfully during verification.
         let leaf = Certificate::parse(certificates.first()?).ok()?;

@@ -13,6 +13,7 @@
 //! | `x509` | certificate parsing and chain verification, compatible with Go's `crypto/x509` |
 //! | `verify` | authenticating the other side: chain, then allow lists and revocation |
 //! | `server` · `client` · `limiter` | handshakes, and per-thread limits on them |
+//! | `stream` | established connections, which a revocation ends |
 //! | `rejection` · `client_chain` | why a client was rejected, or would be |
 //! | `cork` | coalescing writes into fewer system calls and TLS records |
 //! | `sni` | accepting server names that are not host names |
@@ -20,9 +21,9 @@
 //! | `self_signed` | certificates for `--auto-tls` |
 //! | `errors` | Go's error messages, which scripts match on |
 //!
-//! Invariants: a certificate and its key are replaced only together. A reload never affects
-//! established connections. Session resumption is disabled, so every new connection is verified
-//! against the current files.
+//! Invariants: a certificate and its key are replaced only together. A reload affects an
+//! established connection only if it revokes its certificate. Session resumption is disabled, so
+//! every new connection is verified against the current files.
 
 mod address;
 mod client;
@@ -43,6 +44,7 @@ mod server;
 mod settings;
 mod sni;
 mod store;
+mod stream;
 mod verify;
 mod x509;
 
@@ -56,9 +58,10 @@ pub use limiter::{Evicted, HandshakeLimiter};
 pub use material::{check_cert_host, read_cert_summary};
 pub use rejection::RejectionKind;
 pub use self_signed::{SelfSignedCert, self_signed_cert, self_signed_pem};
-pub use server::{Rejected, Server, ServerStream, peer_cert_names};
+pub use server::{Hello, Rejected, Server, ServerStream, peer_cert_names};
 pub use settings::{Pem, Settings, Version};
 pub use sni::MaskedStream;
 pub use store::{CertStore, Expiry};
+pub use stream::Stream;
 pub use tokio_rustls::rustls::pki_types::ServerName;
 pub use x509::{CertNames, CertSummary, trusts_any_ca};

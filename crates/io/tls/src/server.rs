@@ -6,16 +6,17 @@ use crate::limiter::{Evicted, HandshakeLimiter};
 use crate::rejection::RejectionKind;
 use crate::sni::{self, MaskedStream};
 use crate::store::CertStore;
-use crate::verify::{Verifier, VerifyReport};
+use crate::stream::Stream;
+use crate::verify::{Verifier, VerifyDetails, VerifyReport};
 use crate::x509::{CertNames, CertSummary, Certificate};
 use rustls::ServerConfig;
-use rustls::server::NoServerSessionStorage;
+use rustls::server::{Accepted, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::StartHandshake;
 
 /// Timeout of the whole handshake, as in Go etcd.
@@ -26,7 +27,51 @@ const EVICTED_MESSAGE: &str =
     "closed idle connection: too many connections have not started a TLS handshake";
 
 /// An encrypted connection to a client.
-pub type ServerStream<S> = tokio_rustls::server::TlsStream<MaskedStream<S>>;
+pub type ServerStream<S> = Stream<tokio_rustls::server::TlsStream<MaskedStream<S>>>;
+
+/// A connection whose ClientHello has been read, but not responded to.
+pub struct Hello<S> {
+    accepted: Accepted,
+    stream: MaskedStream<S>,
+    deadline: Instant,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Hello<S> {
+    /// Begins a handshake, which must end within 10 seconds. `reserve` gets each further number of
+    /// bytes that buffering the ClientHello takes, and may end the handshake with an error.
+    ///
+    /// # Errors
+    /// Fails like [`Server::handshake`].
+    #[expect(clippy::result_large_err, reason = "the message is larger than the error")]
+    pub async fn read(
+        stream: S,
+        limiter: &HandshakeLimiter,
+        mut reserve: impl FnMut(usize) -> io::Result<()>,
+    ) -> Result<Hello<S>, Rejected> {
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        let reading = async {
+            let first = limiter.await_first_message(sni::read_hello(stream, &mut reserve)).await;
+            first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))?
+        };
+
+        match before(deadline, reading).await {
+            Ok((accepted, stream)) => Ok(Hello { accepted, stream, deadline }),
+            Err(e) => Err(Rejected::during_handshake(&e, String::new(), VerifyDetails::default())),
+        }
+    }
+
+    /// Returns whether the client offers the ALPN protocol `name`.
+    pub fn offers(&self, name: &str) -> bool {
+        let offered = self.accepted.client_hello().alpn();
+        offered.into_iter().flatten().any(|protocol| protocol == name.as_bytes())
+    }
+}
+
+impl<S> std::fmt::Debug for Hello<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.accepted.client_hello().fmt(f)
+    }
+}
 
 /// A TLS acceptor that always uses the current certificate files.
 #[derive(Debug)]
@@ -125,10 +170,7 @@ impl Server {
         Ok(Arc::new(config))
     }
 
-    /// Performs the server handshake with a 10 second timeout. `limiter` schedules the
-    /// CPU-intensive steps. A handshake that is waiting for its client does not hold up other
-    /// handshakes. `reserve` gets each further number of bytes that buffering the ClientHello
-    /// takes, and may end the handshake with an error.
+    /// Performs the server handshake: [`Hello::read`], and then [`Server::respond`].
     ///
     /// # Errors
     /// Fails if the handshake does not complete. For TLS errors, the client has been sent an alert.
@@ -142,56 +184,49 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let mut server_name = String::new();
+        self.respond(Hello::read(stream, limiter, reserve).await?, limiter).await
+    }
+
+    /// Completes a handshake. `limiter` schedules the CPU-intensive steps. A handshake that is
+    /// waiting for its client does not hold up other handshakes.
+    ///
+    /// # Errors
+    /// Fails like [`Server::handshake`].
+    #[expect(clippy::result_large_err, reason = "the stream is larger than the error")]
+    pub async fn respond<S>(
+        &self,
+        Hello { accepted, stream, deadline }: Hello<S>,
+        limiter: &HandshakeLimiter,
+    ) -> Result<ServerStream<S>, Rejected>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let server_name = accepted.client_hello().server_name().unwrap_or_default().to_owned();
         let report = Arc::<VerifyReport>::default();
 
-        let accepting = self.accept(stream, limiter, reserve, &mut server_name, &report);
-        let error = match timeout(HANDSHAKE_TIMEOUT, accepting).await {
-            Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(e)) => e,
-            Err(_) => io::Error::from(io::ErrorKind::TimedOut),
+        let responding = async {
+            self.store.refresh().await.map_err(io::Error::other)?;
+            let config = self.config(&report, stream.is_masked()).map_err(io::Error::other)?;
+            limiter.run(StartHandshake::from_parts(accepted, stream).into_stream(config)).await
+        };
+        let mut encrypted = match before(deadline, responding).await {
+            Ok(encrypted) => encrypted,
+            Err(e) => return Err(Rejected::during_handshake(&e, server_name, report.take())),
         };
 
-        let details = report.take();
-        let disconnected = details.error.is_none() && error.kind() == io::ErrorKind::UnexpectedEof;
-        Err(Rejected {
-            error: details.error.unwrap_or_else(|| format_error(&error)),
-            server_name,
-            cert: details.peer_cert,
-            kind: details.kind.or_else(|| RejectionKind::of_handshake(&error)),
-            disconnected,
-        })
+        let (stream, _) = encrypted.get_mut();
+        stream.end_handshake();
+        Ok(Stream::new(encrypted, &self.store, report.take()))
     }
 
     /// Returns the verified certificates of the client of `stream`, if it has presented any.
     pub fn client_chain<S>(&self, stream: &ServerStream<S>) -> Option<ClientChain> {
         ClientChain::of(stream, &self.store)
     }
+}
 
-    async fn accept<S>(
-        &self,
-        stream: S,
-        limiter: &HandshakeLimiter,
-        mut reserve: impl FnMut(usize) -> io::Result<()>,
-        server_name: &mut String,
-        report: &Arc<VerifyReport>,
-    ) -> io::Result<ServerStream<S>>
-    where
-        S: AsyncRead + AsyncWrite + Unpin,
-    {
-        let first = limiter.await_first_message(sni::read_hello(stream, &mut reserve)).await;
-        let (hello, stream) = first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
-        *server_name = hello.client_hello().server_name().unwrap_or_default().to_owned();
-
-        self.store.refresh().await.map_err(io::Error::other)?;
-        let config = self.config(report, stream.is_masked()).map_err(io::Error::other)?;
-        let start = StartHandshake::from_parts(hello, stream);
-        let mut encrypted = limiter.run(start.into_stream(config)).await?;
-
-        let (stream, _) = encrypted.get_mut();
-        stream.end_handshake();
-        Ok(encrypted)
-    }
+async fn before<T>(deadline: Instant, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout_at(deadline, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Returns the names in the client's verified certificate, or `None` if it presented none.
@@ -200,7 +235,7 @@ pub fn peer_cert_names<S>(stream: &ServerStream<S>) -> Option<CertNames> {
 }
 
 fn peer_cert<S>(stream: &ServerStream<S>) -> Option<CertSummary> {
-    let (_, connection) = stream.get_ref();
+    let (_, connection) = stream.inner.get_ref();
     let leaf = connection.peer_certificates()?.first()?;
     // The certificate already parsed successfully during verification.
     Certificate::parse(leaf).ok().map(|leaf| leaf.summary())
@@ -214,9 +249,24 @@ impl std::fmt::Display for Rejected {
 impl std::error::Error for Rejected {}
 
 impl Rejected {
+    fn during_handshake(
+        error: &io::Error,
+        server_name: String,
+        details: VerifyDetails,
+    ) -> Rejected {
+        let disconnected = details.error.is_none() && error.kind() == io::ErrorKind::UnexpectedEof;
+        Rejected {
+            error: details.error.unwrap_or_else(|| format_error(error)),
+            server_name,
+            cert: details.peer_cert,
+            kind: details.kind.or_else(|| RejectionKind::of_handshake(error)),
+            disconnected,
+        }
+    }
+
     /// Creates a rejection for a certificate that has passed the handshake, but is not allowed.
     pub fn after_handshake<S>(stream: &ServerStream<S>, error: String) -> Rejected {
-        let (_, connection) = stream.get_ref();
+        let (_, connection) = stream.inner.get_ref();
         let server_name = connection.server_name().unwrap_or_default().to_owned();
         let kind = Some(RejectionKind::NotAllowed);
         Rejected { error, server_name, cert: peer_cert(stream), kind, disconnected: false }

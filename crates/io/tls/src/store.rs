@@ -15,13 +15,13 @@ use crate::errors;
 use crate::files::Stamp;
 use crate::material::{Material, Part, Roots};
 use crate::settings::Settings;
-use crate::x509::{CertNames, Certificate};
+use crate::x509::{CertNames, Certificate, Revoked};
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant, SystemTime};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 /// A warning is logged when a loaded certificate expires in fewer than this many days.
 const EXPIRY_WARNING_DAYS: i64 = 30;
@@ -48,6 +48,8 @@ pub struct CertStore {
     system_roots: OnceLock<Result<Arc<Roots>, String>>,
     /// The result of the last check. This lock is never held during I/O.
     current: Mutex<Current>,
+    /// The revocation list of `current`, for established connections.
+    revoked: watch::Sender<Option<Arc<Revoked>>>,
     /// Locked for the duration of a check.
     attempts: Mutex<[Attempt; Part::ALL.len()]>,
     reloads: AtomicU64,
@@ -109,6 +111,7 @@ impl CertStore {
         let material = Material::read(&settings)?;
         warn_if_expiring(&material);
 
+        let revoked = watch::Sender::new(material.revoked.clone());
         let current = Current {
             material: Arc::new(material),
             error: None,
@@ -120,6 +123,7 @@ impl CertStore {
             provider,
             system_roots: OnceLock::new(),
             current: Mutex::new(current),
+            revoked,
             attempts: Mutex::new(attempts),
             reloads: AtomicU64::new(0),
             failed_reloads: AtomicU64::new(0),
@@ -224,8 +228,31 @@ impl CertStore {
         }
 
         let error = attempts.iter().find_map(Attempt::error).cloned();
+        let revoked = material.revoked.clone();
         *self.current.lock() =
             Current { material, error, checking_since: None, has_logged_timeout: false };
+
+        // This comes last, so that a client whose connection it closes cannot open another.
+        if has_reloaded {
+            self.revoked.send_replace(revoked);
+        }
+    }
+
+    /// Completes with Go etcd's error message once one of `serials` is on the revocation list.
+    pub(crate) fn revocation(&self, serials: Vec<Vec<u8>>) -> impl Future<Output = String> + use<> {
+        let mut lists = self.revoked.subscribe();
+        async move {
+            loop {
+                let list = lists.borrow_and_update().clone();
+                if let Some(Err(error)) = list.map(|list| list.check(&serials)) {
+                    return error;
+                }
+
+                if lists.changed().await.is_err() {
+                    return std::future::pending().await;
+                }
+            }
+        }
     }
 
     /// Loads one part into `material` if its files have changed or a retry is due. Returns whether

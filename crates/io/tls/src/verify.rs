@@ -35,6 +35,8 @@ pub(crate) struct VerifyReport(Mutex<VerifyDetails>);
 pub(crate) struct VerifyDetails {
     /// The certificate that the other side presented.
     pub peer_cert: Option<CertSummary>,
+    /// The serial numbers of its chain, if that has passed a revocation list.
+    pub serials: Vec<Vec<u8>>,
     /// Go's message for the rejection.
     pub error: Option<String>,
     /// The kind of rejection, if the chain was at fault.
@@ -107,9 +109,13 @@ impl Verifier {
         }
 
         let Some(revoked) = &self.material.revoked else { return Ok(()) };
+        let serials = Vec::from_iter(presented.into_iter().map(|certificate| certificate.serial));
         revoked
-            .check(&presented)
-            .map_err(|message| self.report.reject(message, CertificateError::Revoked))
+            .check(&serials)
+            .map_err(|text| self.report.reject(text, CertificateError::Revoked))?;
+
+        self.report.0.lock().serials = serials;
+        Ok(())
     }
 
     fn parse(&self, der: &[u8]) -> Result<Certificate, String> {

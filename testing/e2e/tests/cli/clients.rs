@@ -193,7 +193,7 @@ fn client_that_a_ca_rotation_has_missed_is_found_before_and_after_a_restart() {
 }
 
 #[test]
-fn expiring_and_revoked_certificates_of_open_connections_are_found() {
+fn expiring_certificate_is_found_and_its_revocation_ends_the_watch() {
     let pki = Pki::new("clients-expiry");
     let crl = pki.new.revoke("clients", &[]);
     let cluster = pki.start(&[oxetcd_binary()], &[&format!("--client-crl-file={}", crl.display())]);
@@ -207,12 +207,10 @@ fn expiring_and_revoked_certificates_of_open_connections_are_found() {
     assert_contains(&finding["problem"], "\"app\" at 127.0.0.1 (expires in ");
 
     pki.new.revoke("clients", &[&aging]);
-    let (_, finding) = wait_for_finding(&admin, "client-trust");
-    assert_contains(&finding["problem"], "\"app\" at 127.0.0.1 (revoked)");
-
-    drop(client);
     let is_listed = || find(&complete_report(&admin)["clients"], &json!({"user": "app"}));
     wait_until("the end of the connection", || is_listed().is_none().then_some(()));
+    wait_for_row(&admin, "rejections", json!({"reason": "revoked"}));
+    drop(client);
 }
 
 #[test]

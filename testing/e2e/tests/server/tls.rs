@@ -2,6 +2,7 @@
 //! tests generate their own certificates.
 
 mod deployments;
+mod revocation;
 mod verification;
 
 use crate::tools::{ToolOutput, our_etcdctl, retry_on_election, run_tool};
@@ -1093,6 +1094,16 @@ fn dial_port(
     let socket = TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
     socket.set_read_timeout(Some(CLUSTER_TIMEOUT)).expect("failed to set the read timeout");
     StreamOwned::new(connection, socket)
+}
+
+/// Returns the rest of what the server sends. Panics unless it closes the connection.
+#[track_caller]
+fn until_closed(mut stream: impl std::io::Read) -> String {
+    let mut received = Vec::new();
+    if let Err(e) = stream.read_to_end(&mut received) {
+        assert_ne!(e.kind(), std::io::ErrorKind::WouldBlock, "the connection is still open");
+    }
+    String::from_utf8_lossy(&received).into_owned()
 }
 
 /// Sends a JSON POST request over TLS and returns the raw HTTP response.

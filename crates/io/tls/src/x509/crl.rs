@@ -1,6 +1,5 @@
 //! Certificate revocation lists (RFC 5280, section 5).
 
-use super::Certificate;
 use super::der::{self, GENERALIZED_TIME, INTEGER, Reader, SEQUENCE, UTC_TIME};
 use crate::pem;
 use std::collections::BTreeSet;
@@ -60,18 +59,16 @@ impl Revoked {
         self.0.len()
     }
 
-    /// Checks that none of `certificates` is revoked.
+    /// Checks that none of the certificates with `serials` is revoked.
     ///
     /// # Errors
     /// Returns Go etcd's message for the first one that is.
-    pub fn check(&self, certificates: &[Certificate]) -> Result<(), String> {
-        let Some(revoked) =
-            certificates.iter().find(|certificate| self.0.contains(&certificate.serial))
-        else {
+    pub fn check(&self, serials: &[Vec<u8>]) -> Result<(), String> {
+        let Some(revoked) = serials.iter().find(|serial| self.0.contains(*serial)) else {
             return Ok(());
         };
 
-        let hex: String = revoked.serial.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex: String = revoked.iter().map(|byte| format!("{byte:02x}")).collect();
         Err(format!("transport: certificate serial {hex} revoked"))
     }
 }
