@@ -349,7 +349,9 @@ impl Config {
         };
 
         let certs = tls::CertStore::open(settings)?;
-        tls::Client::new(certs, &["h2"]).map(Some)
+        let protocols: &[&str] =
+            if self.reaches_unready { &["h2", oxetcd_net::DIAGNOSIS_PROTOCOL] } else { &["h2"] };
+        tls::Client::new(certs, protocols).map(Some)
     }
 }
 

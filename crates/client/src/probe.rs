@@ -1,14 +1,14 @@
 //! Detects a server's protocol, to explain why it closed a connection without sending anything.
 
 use crate::config::Address;
-use oxetcd_net::BoxedIo;
+use oxetcd_net::{BoxedIo, DIAGNOSIS_PROTOCOL, DIAGNOSIS_WINDOW_BYTES};
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-/// The HTTP/2 client preface and an empty SETTINGS frame, which start every gRPC connection.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// The HTTP/2 client preface, and a SETTINGS frame up to the value of its stream window.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x06\x04\0\0\0\0\0\0\x04";
 
 /// The protocol detected at an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,9 +53,10 @@ pub async fn probe_protocol(endpoint: &str, timeout: Duration) -> io::Result<Pro
 async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
     let mut stream = connect(address).await?;
     let mut bytes = [0; 5];
+    let preface = [PREFACE, &DIAGNOSIS_WINDOW_BYTES.to_be_bytes()].concat();
 
     // If the server closes the connection immediately, the response buffer stays zeroed.
-    if stream.write_all(PREFACE).await.is_ok() {
+    if stream.write_all(&preface).await.is_ok() {
         let mut filled = 0;
         while let Ok(read @ 1..) = stream.read(&mut bytes[filled..]).await {
             filled += read;
@@ -69,7 +70,7 @@ async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
 async fn responds_to_tls(address: &Address) -> io::Result<bool> {
     let settings = tls::Settings { skip_verify: true, ..tls::Settings::default() };
     let client = tls::CertStore::open(settings)
-        .and_then(|certs| tls::Client::new(certs, &["h2"]))
+        .and_then(|certs| tls::Client::new(certs, &["h2", DIAGNOSIS_PROTOCOL]))
         .map_err(io::Error::other)?;
 
     let stream = connect(address).await?;

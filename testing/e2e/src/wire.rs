@@ -66,6 +66,13 @@ impl Wire {
         }
     }
 
+    /// Creates a client that also reaches a member that has not caught up, as the doctor does.
+    pub fn diagnosing(url: &str) -> Wire {
+        let endpoint = Endpoint::from_shared(url.to_owned()).expect("test URL should be valid");
+        let channel = endpoint.initial_stream_window_size((1 << 20) + 2379).connect_lazy();
+        Wire { channel, timeout: RPC_TIMEOUT, retry_timeout: Duration::ZERO }
+    }
+
     /// Sends a unary request and decodes the response.
     pub async fn unary<Q: Message, A: Message + Default>(
         &self,

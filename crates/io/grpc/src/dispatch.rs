@@ -20,7 +20,7 @@ use crate::services::{Services, status};
 use crate::slow_log::LogRecord;
 use crate::spans::SpanOrigin;
 use crate::usage::UsageMeter;
-use http::header::CONTENT_TYPE;
+use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use member::access::Origin;
@@ -35,6 +35,7 @@ use tonic::Status;
 const TRACE_MAX: usize = 512;
 
 pub(crate) const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+const CLOSE: HeaderValue = HeaderValue::from_static("close");
 
 /// Server state shared by all calls on a network thread.
 pub struct ServerState<M> {
@@ -50,6 +51,10 @@ pub struct ServerState<M> {
 pub struct ConnectionInfo {
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
+    /// Whether the client has presented a certificate, which has then been verified.
+    pub has_certificate: bool,
+    /// Whether the connection was opened while the member was hidden from ordinary clients.
+    pub began_hidden: bool,
     /// The common name of the client certificate, if client certificate authentication is enabled.
     pub common_name: Option<Arc<String>>,
     /// The client's address. It is in an `Arc` because every call keeps it for logging.
@@ -122,7 +127,17 @@ fn dispatch<M: MemberApi>(
         Protocols::All => !conn.is_encrypted || has_grpc_content_type(),
     };
 
-    if request.version() != http::Version::HTTP_2 || !is_grpc {
+    // A proxy that offers both versions has been taken for a probe. Its client retries after a 503,
+    // whereas a 404 would mean that the method does not exist.
+    let is_http1 = request.version() != http::Version::HTTP_2;
+    if is_http1 && conn.began_hidden && has_grpc_content_type() {
+        let mut response = Response::new(Body::Empty);
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        response.headers_mut().insert(CONNECTION, CLOSE);
+        return Call::ready(response);
+    }
+
+    if is_http1 || !is_grpc {
         return serve_http(server, protocols, conn, request);
     }
     grpc(server, conn, request, RequestBody::Network)
@@ -142,11 +157,12 @@ fn serve_http<M: MemberApi>(
     }
 
     let is_http1 = request.version() != http::Version::HTTP_2;
+    let began_hidden = conn.began_hidden;
     let is_scrape = request.uri().path() == "/metrics";
     let pending = (server.http)(server.clone(), protocols, conn.clone(), request);
 
     Call::boxed(Box::pin(async move {
-        let response = pending.await;
+        let mut response = pending.await;
 
         // A longer response may not fit in the socket's buffer, and must not be cut off.
         let is_complete = match response.body() {
@@ -157,6 +173,11 @@ fn serve_http<M: MemberApi>(
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if is_http1 && is_complete && !is_upgraded {
             owner.set_idle();
+        }
+
+        // Once the member is visible, the client must be able to choose HTTP/2.
+        if is_http1 && began_hidden && !is_upgraded {
+            response.headers_mut().insert(CONNECTION, CLOSE);
         }
 
         response.map(|body| {

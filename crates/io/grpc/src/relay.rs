@@ -158,7 +158,7 @@ impl<R: Relay> Server<R> {
         let Connection { stream, security, slot, mut memory, .. } = connection;
         let owner = memory.owner().clone();
         let secured = tokio::select! {
-            secured = security.accept(stream, &self.handshakes, &mut memory, None) => secured,
+            secured = security.accept(stream, &self.handshakes, &mut memory, None, None) => secured,
             () = std::future::poll_fn(|cx| owner.poll_closed(cx)) => None,
         };
         let Some(secured) = secured else { return };

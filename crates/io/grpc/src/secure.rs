@@ -6,6 +6,7 @@ use crate::conn_policy::PREFACE_TIMEOUT;
 use crate::dispatch::ConnectionInfo;
 use crate::memory::{Purpose, Reservation};
 use crate::serve::Stream;
+use crate::unready::Gate;
 use futures_util::future::BoxFuture;
 use member::access::Origin;
 use oxetcd_net::{BoxedIo, Io};
@@ -13,7 +14,8 @@ use rustix::net::RecvFlags;
 use std::io;
 use std::sync::Arc;
 use tls::{
-    ClientChain, HandshakeLimiter, Rejected, ReverseLookup, Server, ServerStream, check_address,
+    ClientChain, HandshakeLimiter, Hello, Rejected, ReverseLookup, Server, ServerStream,
+    check_address,
 };
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
@@ -129,15 +131,6 @@ impl Socket for UnixStream {
 }
 
 impl Security {
-    /// Returns the same security, but with HTTP/1.1 for TLS clients that offer both versions.
-    pub(crate) fn preferring_http1(&self) -> Security {
-        let mut security = self.clone();
-        if let Security::Tls(policy) | Security::Either(policy) = &mut security {
-            policy.server = Arc::new(policy.server.with_reversed_protocols());
-        }
-        security
-    }
-
     /// Returns the memory to reserve for a connection that has just been accepted, in bytes.
     pub(crate) fn initial_bytes(&self) -> usize {
         match self {
@@ -147,8 +140,8 @@ impl Security {
     }
 
     /// Registers `stream` with the current runtime, and performs the TLS handshake if needed.
-    /// Returns `None` if the client disconnected or was rejected. Rejections are logged, and
-    /// recorded in `clients`.
+    /// Returns `None` if the client disconnected, was rejected or has waited too long at `gate`.
+    /// Rejections are logged, and recorded in `clients`.
     ///
     /// The future is boxed, so that an open connection does not keep the handshake's memory.
     pub(crate) fn accept<'a>(
@@ -157,6 +150,7 @@ impl Security {
         handshakes: &'a HandshakeLimiter,
         memory: &'a mut Reservation,
         clients: Option<&'a ClientRegistry>,
+        gate: Option<&'a mut Gate>,
     ) -> BoxFuture<'a, Option<Secured>> {
         let log = |e: io::Error| tracing::warn!(error = %e, "failed to serve a client connection");
 
@@ -164,11 +158,11 @@ impl Security {
             match stream {
                 Stream::Tcp(stream) => {
                     let socket = TcpStream::from_std(stream).map_err(log).ok()?;
-                    self.secure(socket, handshakes, memory, clients).await
+                    self.secure(socket, handshakes, memory, clients, gate).await
                 }
                 Stream::Unix(stream) => {
                     let socket = UnixStream::from_std(stream).map_err(log).ok()?;
-                    self.secure(socket, handshakes, memory, clients).await
+                    self.secure(socket, handshakes, memory, clients, gate).await
                 }
             }
         })
@@ -180,16 +174,17 @@ impl Security {
         handshakes: &HandshakeLimiter,
         memory: &mut Reservation,
         clients: Option<&ClientRegistry>,
+        gate: Option<&mut Gate>,
     ) -> Option<Secured> {
         match self {
             Security::Plain => Some(Secured::plain(stream)),
-            Security::Tls(policy) => policy.accept(stream, handshakes, memory, clients).await,
+            Security::Tls(policy) => policy.accept(stream, handshakes, memory, clients, gate).await,
             Security::Either(policy) => {
                 let first_byte = timeout(PREFACE_TIMEOUT, stream.peek()).await;
 
                 match first_byte {
                     Ok(Ok(Some(HANDSHAKE))) => {
-                        policy.accept(stream, handshakes, memory, clients).await
+                        policy.accept(stream, handshakes, memory, clients, gate).await
                     }
                     Ok(Ok(Some(_))) => Some(Secured::plain(stream)),
                     // The client disconnected.
@@ -222,6 +217,7 @@ impl TlsPolicy {
         handshakes: &HandshakeLimiter,
         memory: &mut Reservation,
         clients: Option<&ClientRegistry>,
+        gate: Option<&mut Gate>,
     ) -> Option<Secured> {
         let remote = stream.remote();
         let local = stream.local();
@@ -234,7 +230,12 @@ impl TlsPolicy {
             memory.hold(Purpose::Transit, held_bytes).map_err(|_| io::ErrorKind::OutOfMemory.into())
         };
 
-        let result = match self.server.handshake(stream, handshakes, reserve).await {
+        let handshake = match Hello::read(stream, handshakes, reserve).await {
+            Ok(hello) => self.respond(hello, handshakes, gate).await?,
+            Err(rejected) => Err(rejected),
+        };
+
+        let result = match handshake {
             Ok(stream) => {
                 memory.set(Purpose::State, TLS_CONNECTION_BYTES);
                 let chain = self.server.client_chain(&stream);
@@ -261,6 +262,26 @@ impl TlsPolicy {
                 None
             }
         }
+    }
+
+    /// Completes a handshake once `gate` allows that. Returns `None` if it does not.
+    async fn respond<S: Socket>(
+        &self,
+        hello: Hello<S>,
+        handshakes: &HandshakeLimiter,
+        gate: Option<&mut Gate>,
+    ) -> Option<Result<ServerStream<S>, Rejected>> {
+        if let Some(gate) = gate {
+            if !gate.admit_hello(|name| hello.offers(name)).await {
+                return None;
+            }
+            if gate.is_downgraded {
+                let server = self.server.with_reversed_protocols();
+                return Some(server.respond(hello, handshakes).await);
+            }
+        }
+
+        Some(self.server.respond(hello, handshakes).await)
     }
 
     #[expect(clippy::result_large_err, reason = "it returns once for each connection")]
@@ -291,6 +312,7 @@ impl TlsPolicy {
         };
         Ok(ConnectionInfo {
             is_encrypted: true,
+            has_certificate: names.is_some(),
             common_name,
             remote: remote.map(Arc::new),
             origin: Some(Arc::new(origin)),

@@ -10,6 +10,7 @@ use crate::memory::{Purpose, Reservation};
 use crate::secure::{Secured, Security};
 use crate::services::Services;
 use crate::spans::CallTracer;
+use crate::unready::Gate;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
@@ -371,16 +372,11 @@ impl Builders {
 impl<M: MemberApi> Server<M> {
     /// Performs the TLS handshake, if any, and serves HTTP until the connection closes.
     async fn serve_connection(self, connection: Connection, watcher: Watcher) {
-        let Connection { stream, protocols, mut security, slot, mut memory } = connection;
+        let Connection { stream, protocols, security, slot, mut memory } = connection;
 
         let serves_grpc = matches!(protocols, Protocols::All | Protocols::Grpc);
-        let mut visibility =
-            if serves_grpc { self.state.services.member.visibility() } else { None };
-        let is_hidden = visibility.as_ref().is_some_and(|visibility| !*visibility.borrow());
-        // HTTPS probes offer both versions of HTTP, and gRPC clients only the one that must wait.
-        if is_hidden && protocols == Protocols::All {
-            security = Arc::new(security.preferring_http1());
-        }
+        let visibility = if serves_grpc { self.state.services.member.visibility() } else { None };
+        let mut gate = visibility.map(|visibility| Gate::new(visibility, protocols));
 
         let mut stop = self.state.stop.clone();
         let owner = memory.owner().clone();
@@ -388,19 +384,19 @@ impl<M: MemberApi> Server<M> {
         let secured = tokio::select! {
             biased;
             () = std::future::poll_fn(|cx| owner.poll_closed(cx)) => return,
-            secured = security.accept(stream, &self.handshakes, &mut memory, clients.as_deref()) => secured,
+            secured = security.accept(stream, &self.handshakes, &mut memory, clients.as_deref(), gate.as_mut()) => secured,
             _ = stop.wait_for(|stop| *stop) => return,
         };
         let Some(Secured { io: mut stream, conn, chain }) = secured else { return };
 
-        let conn = ConnectionInfo { owner: owner.clone(), ..conn };
+        let mut conn = ConnectionInfo { owner: owner.clone(), ..conn };
         let registration = clients.map(|clients| clients.register(&conn, chain));
 
-        if is_hidden && let Some(visibility) = &mut visibility {
-            let visible = crate::unready::until(visibility, true);
+        if let Some(gate) = gate.as_mut().filter(|gate| gate.is_closed()) {
+            conn.began_hidden = true;
             let admitted = tokio::select! {
                 () = std::future::poll_fn(|cx| owner.poll_closed(cx)) => return,
-                admitted = Box::pin(crate::unready::admit(stream, visible)) => admitted,
+                admitted = Box::pin(gate.admit(stream)) => admitted,
                 _ = stop.wait_for(|stop| *stop) => return,
             };
             let Some(admitted) = admitted else { return };
@@ -410,7 +406,7 @@ impl<M: MemberApi> Server<M> {
         // Make the client move to another member if this one is hidden again. The task ends with
         // the connection.
         let mut closer = tokio::task::JoinSet::new();
-        if let Some(mut visibility) = visibility {
+        if let Some(Gate { mut visibility, .. }) = gate {
             closer.spawn(async move {
                 crate::unready::until(&mut visibility, true).await;
                 crate::unready::until(&mut visibility, false).await;

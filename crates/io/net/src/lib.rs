@@ -15,6 +15,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 /// a header, a setting arrives before the server's preface, and every server accepts it.
 pub const DIAGNOSIS_WINDOW_BYTES: u32 = (1 << 20) + 2379;
 
+/// The ALPN name that such a client offers beside `h2`, so that its TLS handshake is not held. No
+/// server selects it.
+pub const DIAGNOSIS_PROTOCOL: &str = "oxetcd-diagnosis";
+
 /// The start of such a client's `user-agent`. Its status polls do not count as client load.
 pub const DIAGNOSIS_AGENT: &str = "oxetcd-diagnosis";
 

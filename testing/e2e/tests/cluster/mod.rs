@@ -18,3 +18,4 @@ pub mod repair;
 mod replicas;
 mod replication;
 mod rolling;
+mod waiting;

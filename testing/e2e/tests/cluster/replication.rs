@@ -1,6 +1,5 @@
 //! Tests multi-process clusters, both oxetcd-only and mixed with Go etcd members.
 
-use crate::tools::Etcdctl;
 use api::pb::{etcdserverpb as pb, raftpb};
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
 use oxetcd_e2e::http::exchange_bytes;
@@ -12,10 +11,7 @@ use oxetcd_e2e::script::random;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use prost::Message as _;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::PathBuf;
-use std::time::Duration;
 
 async fn check_leader_failover(binaries: &[PathBuf]) {
     let dir = TempDir::for_cluster("cluster");
@@ -401,51 +397,4 @@ async fn restarted_member_serves_only_after_catching_up() {
         starting.await.expect("the task panicked").expect("the server failed to start").stop();
         cluster.start(2);
     }
-}
-
-#[test]
-fn member_restarted_without_a_quorum_is_hidden_from_ordinary_clients() {
-    let dir = TempDir::for_cluster("restart-alone");
-    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 2], dir.path(), &[]);
-    let (url, other_url) = (cluster.url(0), cluster.url(1));
-    let etcdctl = Etcdctl::new(&url);
-    etcdctl.ok("put k v");
-
-    // Member 0 stops gracefully, because a crash could lose its commit index and hide the put.
-    cluster.kill(1);
-    cluster.stop(0);
-    let restarted = cluster.launch(0).spawn();
-
-    assert!(restarted.wait_for_log("serving client traffic", CLUSTER_TIMEOUT));
-    let save = format!("snapshot save {}", dir.join("saved.db").display());
-    etcdctl.fails(&format!("{save} --command-timeout=3s"), "etcdutl recover");
-    etcdctl.fails("get k --consistency=s --command-timeout=1s", "deadline exceeded");
-
-    let request = |text: &str| {
-        let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
-        stream.write_all(text.as_bytes()).unwrap();
-        stream
-    };
-    let start_of = |mut stream: &TcpStream, timeout: Duration| {
-        let mut start = [0; 12];
-        stream.set_read_timeout(Some(timeout)).unwrap();
-        stream.read_exact(&mut start).ok().map(|()| start)
-    };
-    let (brief, long) = (Duration::from_millis(300), Duration::from_secs(60));
-
-    let range = r#"{"key":"aw==","serializable":true}"#;
-    let json = request(&format!(
-        "POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{range}",
-        range.len()
-    ));
-    let http2 = request("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0");
-    let probe = request("GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    assert_eq!(start_of(&probe, long), Some(*b"HTTP/1.1 200"));
-    assert_eq!((start_of(&json, brief), start_of(&http2, brief)), (None, None));
-
-    // The clients that have waited are served once there is a quorum.
-    cluster.start(1);
-    Etcdctl::new(&other_url).ok("get k");
-    assert_eq!(start_of(&json, long), Some(*b"HTTP/1.1 200"));
-    assert!(start_of(&http2, long).is_some());
 }

@@ -4,6 +4,7 @@
 mod deployments;
 mod revocation;
 mod verification;
+mod waiting;
 
 use crate::tools::{ToolOutput, our_etcdctl, retry_on_election, run_tool};
 use api::pb::etcdserverpb as pb;
@@ -301,39 +302,6 @@ fn min_and_max_tls_versions_are_enforced() {
             );
         }
     }
-}
-
-#[test]
-fn https_probe_reaches_a_member_that_is_hidden_from_grpc_clients() {
-    if Command::new("curl").arg("--version").output().is_err() {
-        return eprintln!("SKIPPED: needs curl");
-    }
-    let pki = Pki::new("tls-hidden");
-    let mut launch =
-        pki.launch(&oxetcd_binary(), "data", &pki.server.flags("cert-file", "key-file"));
-    let server = launch.start();
-    let (url, flags) = (server.client_url(), pki.client_flags(&pki.client));
-
-    // With a second voter that never starts, the member has no quorum after its restart.
-    let add = "member add absent --peer-urls=http://127.0.0.1:1";
-    ctl_ok(&our_etcdctl(), pki.dir.path(), &url, &flags, add);
-    server.stop();
-    let _restarted = launch.spawn();
-
-    let probe = Command::new("curl")
-        .args([
-            "--silent",
-            "--noproxy",
-            "*",
-            "--max-time",
-            "30",
-            "--retry-connrefused",
-            "--retry",
-            "5",
-        ])
-        .args(["--cacert", &pki.ca.file().to_string(), &format!("{url}/livez")])
-        .output();
-    assert_eq!(String::from_utf8(probe.unwrap().stdout).unwrap(), "ok\n");
 }
 
 #[test]
@@ -1073,6 +1041,17 @@ fn dial_port(
     port: u16,
     versions: &[Version],
 ) -> StreamOwned<ClientConnection, TcpStream> {
+    dial_offering(pki, pair, port, versions, &[])
+}
+
+/// Like [`dial_port`], but offers the ALPN `protocols`.
+fn dial_offering(
+    pki: &Pki,
+    pair: &CertPair,
+    port: u16,
+    versions: &[Version],
+    protocols: &[&str],
+) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = rustls::RootCertStore::empty();
     roots
         .add(CertificateDer::from_pem_file(pki.ca.file()).expect("failed to load the PEM file"))
@@ -1088,9 +1067,10 @@ fn dial_port(
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key);
     let name = ServerName::try_from("127.0.0.1").expect("invalid IP address");
-    let config = Arc::new(config.expect("the key does not match the certificate"));
+    let mut config = config.expect("the key does not match the certificate");
+    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
     let connection =
-        ClientConnection::new(config, name).expect("failed to create the TLS connection");
+        ClientConnection::new(Arc::new(config), name).expect("failed to create the TLS connection");
     let socket = TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
     socket.set_read_timeout(Some(CLUSTER_TIMEOUT)).expect("failed to set the read timeout");
     StreamOwned::new(connection, socket)

@@ -50,8 +50,8 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
         ),
         Cause::Closed => format!(
             "the server closed the connection without responding: it is not etcd, this is a peer \
-             port, or a proxy rejected the connection; use an address from a member's \
-             --listen-client-urls{}",
+             port, a proxy rejected the connection, or the member still waits to join its cluster; \
+             use an address from a member's --listen-client-urls{}",
             peer_port(authority)
         ),
         Cause::PrefaceTimeout(waited) => format!(

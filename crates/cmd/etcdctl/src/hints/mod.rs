@@ -276,27 +276,24 @@ pub struct Probe {
 impl Probe {
     async fn run(context: &HintContext, failure: &Failure) -> Probe {
         let mut probe = Probe { cause: failure.cause.clone(), status: None, responds: false };
-        match &failure.cause {
-            Cause::Closed | Cause::NotTls => {
-                if let Ok(protocol) = client::probe_protocol(&failure.endpoint, PROBE_TIMEOUT).await
-                {
-                    probe.cause = refine_cause(&failure.cause, protocol, context.uses_tls());
-                }
-            }
-            cause if rpc::needs_status(cause) => {
-                let anonymous = status(context, &failure.endpoint, false).await;
-                let needs_user = anonymous.as_ref().is_err_and(|e| e.is(&api::Error::UserEmpty));
-                probe.responds = needs_user || anonymous.is_ok();
+        if let Cause::Closed | Cause::NotTls = failure.cause
+            && let Ok(protocol) = client::probe_protocol(&failure.endpoint, PROBE_TIMEOUT).await
+        {
+            probe.cause = refine_cause(&failure.cause, protocol, context.uses_tls());
+        }
 
-                let may_log_in = !context.config.is_downgrade(&failure.endpoint);
-                let response = if needs_user && may_log_in {
-                    status(context, &failure.endpoint, true).await
-                } else {
-                    anonymous
-                };
-                probe.status = response.ok();
-            }
-            _ => {}
+        if rpc::needs_status(&probe.cause) {
+            let anonymous = status(context, &failure.endpoint, false).await;
+            let needs_user = anonymous.as_ref().is_err_and(|e| e.is(&api::Error::UserEmpty));
+            probe.responds = needs_user || anonymous.is_ok();
+
+            let may_log_in = !context.config.is_downgrade(&failure.endpoint);
+            let response = if needs_user && may_log_in {
+                status(context, &failure.endpoint, true).await
+            } else {
+                anonymous
+            };
+            probe.status = response.ok();
         }
         probe
     }
@@ -343,7 +340,7 @@ async fn status(
 fn hint(context: &HintContext, endpoint: &str, probe: &Probe) -> Option<String> {
     match &probe.cause {
         Cause::NoResponse | Cause::Rejected { .. } => rpc::hint(context, probe),
-        Cause::DialTimeout(_) | Cause::PrefaceTimeout(_) if probe.responds => {
+        Cause::DialTimeout(_) | Cause::PrefaceTimeout(_) | Cause::Closed if probe.responds => {
             Some(rpc::unready_hint(context))
         }
         cause if context.prefix.is_empty() => Some(connection::hint(context, endpoint, cause)),

@@ -11,7 +11,9 @@ const REQUEST_BYTES_DEFAULT: u64 = 3 << 19;
 /// Returns whether the member's status is needed to explain this failure.
 pub fn needs_status(cause: &Cause) -> bool {
     match cause {
-        Cause::NoResponse | Cause::DialTimeout(_) | Cause::PrefaceTimeout(_) => true,
+        Cause::NoResponse | Cause::DialTimeout(_) | Cause::PrefaceTimeout(_) | Cause::Closed => {
+            true
+        }
         Cause::Rejected { message, .. } => {
             is_leaderless(message) || message == E::NoSpace.message()
         }
