@@ -5,7 +5,7 @@
 //! | `/v3/…` | `gateway`: the gRPC API as JSON, also over websockets |
 //! | `/health`, `/livez`, `/readyz` | `health` |
 //! | `/debug/vars`, `/debug/pprof/…` | `debug` |
-//! | `/metrics`, `/version` | `router`, which also checks `Host` and applies CORS |
+//! | `/metrics`, `/version` | `router`, which also checks `Host` and `origin`, and applies CORS |
 //!
 //! The `grpc` crate owns the connections. A member passes [`handler`] to [`grpc::serve()`]. A proxy
 //! routes requests itself, and uses only [`serve_metrics`] and [`profiles`].
@@ -15,6 +15,7 @@ mod debug;
 pub mod decoders;
 mod gateway;
 mod health;
+mod origin;
 mod router;
 mod util;
 

@@ -1,17 +1,17 @@
 //! Access control and routing for plain HTTP requests on the client port.
 //!
 //! ```text
-//! access checks (legacy paths, Host, CORS, OPTIONS)
+//! access checks (legacy paths, Host, Origin, CORS, OPTIONS)
 //!   └─► /v3/… gateway, /version, /health …, /metrics, /debug/…
 //! ```
 
 use crate::debug;
 use crate::gateway::{self, GatewayRequest, Source};
-use crate::health;
 use crate::util::{
     JSON, build_response, error, method_not_allowed, not_found, redirect, redirect_to_directory,
     unescape,
 };
+use crate::{health, origin};
 use grpc::handler::{Body, ConnectionInfo, HttpHandler, ServerState};
 use grpc::{MemberApi, Protocols};
 use http::header::{
@@ -33,17 +33,26 @@ const COMMON_NAME_IGNORED: &str = "CommonName of client sending a request agains
 pub struct HttpConfig {
     /// Whether the JSON gateway is served (`--enable-grpc-gateway`).
     pub gateway: bool,
-    /// Allowed CORS origins (`--cors`). An empty list or `*` allows all.
+    /// Allowed CORS origins (`--cors`). `*` allows all, and so does an empty list if clients must
+    /// authenticate.
     pub cors: Vec<String>,
     /// Allowed `Host` header values (`--host-whitelist`). An empty list or `*` allows all.
     pub host_whitelist: Vec<String>,
+    /// The hosts of `--advertise-client-urls`.
+    pub advertised_hosts: Vec<String>,
     /// Whether `/debug/pprof/` is served (`--enable-pprof` or the debug log level).
     pub profiles: bool,
 }
 
 impl Default for HttpConfig {
     fn default() -> HttpConfig {
-        HttpConfig { gateway: true, cors: Vec::new(), host_whitelist: Vec::new(), profiles: false }
+        HttpConfig {
+            gateway: true,
+            cors: Vec::new(),
+            host_whitelist: Vec::new(),
+            advertised_hosts: Vec::new(),
+            profiles: false,
+        }
     }
 }
 
@@ -113,6 +122,14 @@ async fn serve_http<M: MemberApi>(
         let response = error(StatusCode::MISDIRECTED_REQUEST, misdirected(host_name(host)));
         Source::Http(request.into_body()).drain().await;
         return response;
+    }
+
+    if !conn.has_certificate
+        && let Err(refusal) = origin::check(&config, &conn, &request)
+        && !server.member().is_auth_enabled()
+    {
+        Source::Http(request.into_body()).drain().await;
+        return error(StatusCode::FORBIDDEN, refusal);
     }
 
     // Gateway calls authenticate only by token. Reject a certificate with a common name instead of
@@ -311,7 +328,7 @@ fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
 
 /// Returns the host part of `host:port`, or the whole input if it has another form (Go etcd's
 /// `httputil.GetHostname`).
-fn host_name(value: &str) -> &str {
+pub(crate) fn host_name(value: &str) -> &str {
     let name = match value.strip_prefix('[') {
         Some(address) => address.split_once("]:").map(|(name, _)| name),
         None => value.rsplit_once(':').map(|(name, _)| name).filter(|name| !name.contains(':')),

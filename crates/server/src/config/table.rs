@@ -233,7 +233,7 @@ settings! {
         peer_crl_file: Text, "peer-crl-file", "", "", "Path to the peer certificate revocation list file.";
         peer_skip_client_san_verification: Bool, "peer-skip-client-san-verification", "false", "peer-transport-security.skip-client-san-verification", "Skip verification of SAN field in client certificate for peer connections.";
         cipher_suites: List, "cipher-suites", "", "cipher-suites", "Comma-separated list of supported TLS cipher suites between client/server and peers (empty uses the defaults). Applies only to TLS 1.2.";
-        cors: Origins, "cors", "*", "cors", "Comma-separated whitelist of origins for CORS, or cross-origin resource sharing (* means allow all).";
+        cors: Origins, "cors", "", "cors", "Comma-separated whitelist of origins for CORS, or cross-origin resource sharing (* means allow all). Without authentication or client certificates, other origins are refused, except loopback ones and the requested host.";
         host_whitelist: Set, "host-whitelist", "*", "host-whitelist", "Acceptable hostnames from HTTP client requests, if server is not secure (* means allow all).";
         tls_min_version: Text, "tls-min-version", "TLS1.2", "tls-min-version", "Minimum TLS version supported by etcd. Possible values: TLS1.2, TLS1.3.";
         tls_max_version: Text, "tls-max-version", "", "tls-max-version", "Maximum TLS version supported by etcd. Possible values: TLS1.2, TLS1.3 (empty uses the highest supported version).";
@@ -345,7 +345,7 @@ impl Default for Config {
     fn default() -> Config {
         let mut config = Config::blank();
         for flag in FLAGS {
-            flag.set(&mut config, flag.default).expect("a test checks that every default parses");
+            flag.reset(&mut config).expect("a test checks that every default parses");
         }
         config
     }
@@ -397,8 +397,16 @@ impl Flag {
         let mut copy = config.clone();
         // The result can be ignored because the test `all_defaults_parse` shows that setting a
         // default never fails.
-        let _ = self.set(&mut copy, self.default);
+        let _ = self.reset(&mut copy);
         copy != *config
+    }
+
+    /// Stores the default in this setting's field of `config`.
+    fn reset(&self, config: &mut Config) -> Result<(), String> {
+        // The default of `--cors` is empty, which Go etcd rejects as a value.
+        let Slot::Origins(field) = self.slot else { return self.set(config, self.default) };
+        field(config).clear();
+        Ok(())
     }
 
     /// Parses `text`, the value of a flag or environment variable, and stores it in this setting's
@@ -506,7 +514,7 @@ mod tests {
     fn all_defaults_parse() {
         let mut config = Config::blank();
         for flag in FLAGS {
-            assert_eq!(flag.set(&mut config, flag.default), Ok(()), "{}", flag.name);
+            assert_eq!(flag.reset(&mut config), Ok(()), "{}", flag.name);
             assert!(!flag.is_set(&config), "{}", flag.name);
         }
 

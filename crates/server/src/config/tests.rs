@@ -484,7 +484,7 @@ fn yaml_parsing_matches_go() {
     assert_eq!(config.compact_hash_check_time, 5_000_000);
     assert_eq!(log_settings(&config), Ok(Settings::default()));
     assert_eq!(validate(&config, &mut Vec::new()), Ok(()));
-    assert_eq!(config.cors, ["*"]);
+    assert!(config.cors.is_empty());
 
     let cors =
         "unexpected error setting up cors: URL scheme must be http, https, unix, or unixs: foo";

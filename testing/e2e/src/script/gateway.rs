@@ -292,13 +292,13 @@ fn invalid_requests(session: &mut ScriptSession) {
         &[("Grpc-Metadata-Client-Api-Version", "3.7")],
         &[("Grpc-Metadata-Hasleader", "true")],
         &[("Accept", "text/html"), ("Content-Type", "text/plain")],
-        &[("Origin", "http://a.example")],
+        &[("Origin", "http://localhost:3000")],
         &[("Authorization", "nonsense")],
     ] {
         send(session, "POST", "/v3/kv/range", headers, r#"{"key":"Zm9v"}"#);
     }
     for path in ["/v3/kv/range", "/version", "/nothing"] {
-        send(session, "OPTIONS", path, &[("Origin", "http://a.example")], "");
+        send(session, "OPTIONS", path, &[("Origin", "http://localhost:3000")], "");
     }
     let large = format!(r#"{{"key":"Zm9v","value":"{}"}}"#, "AAAA".repeat(800_000));
     let reply = web::post(&session.address, "/v3/kv/put", &large);

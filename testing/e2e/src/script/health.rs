@@ -84,9 +84,8 @@ pub async fn access(session: &mut ScriptSession) {
             send(session, "GET", path, &[("Host", host)]);
         }
     }
-    for origin in
-        ["http://good.example:8000", "http://good.example", "http://evil.example:8000", ""]
-    {
+    // Unlike Go etcd, oxetcd refuses other unlisted origins than these.
+    for origin in ["http://good.example:8000", "http://good.example", "http://localhost:8000", ""] {
         let headers = [("Host", "good.example"), ("Origin", origin)];
         for method in ["GET", "OPTIONS", "POST"] {
             send(session, method, "/version", &headers);

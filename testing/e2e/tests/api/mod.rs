@@ -6,6 +6,7 @@ mod gateway;
 mod go_bugs;
 mod go_etcdctl;
 mod health;
+mod origins;
 mod previous_release;
 mod streams;
 mod wire_format;

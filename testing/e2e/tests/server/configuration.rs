@@ -105,7 +105,8 @@ fn every_setting_references_an_existing_test() {
 
 /// Flags whose default is shown differently in the `--help` of Go etcd and oxetcd, as (flag, Go
 /// etcd's text, oxetcd's text). `false` in Go's column means that its help shows no default.
-const HELP_DEFAULT_DIFFERENCES: [(&str, &str, &str); 13] = [
+const HELP_DEFAULT_DIFFERENCES: [(&str, &str, &str); 14] = [
+    ("cors", "*", ""),
     ("data-dir", "${name}.etcd", ""),
     ("backend-bbolt-freelist-type", "map", ""),
     ("backend-batch-interval", "", "0s"),

@@ -1148,6 +1148,22 @@ fn flood_of_abandoned_handshakes_stays_below_the_memory_limit() {
 }
 
 #[test]
+fn foreign_page_needs_a_client_certificate() {
+    let pki = Pki::new("tls-origins");
+    let server_only = Vec::from(pki.server.flags("cert-file", "key-file"));
+    let trusting = [server_only.clone(), vec![format!("--trusted-ca-file={}", pki.ca.file())]];
+
+    for (flags, status) in [(server_only, 403), (trusting.concat(), 200)] {
+        let server = pki.launch(&oxetcd_binary(), &format!("data{status}"), &flags).start();
+        let mut stream = dial(&pki, &pki.client, &server, rustls::ALL_VERSIONS);
+        let request = "GET /version HTTP/1.1\r\nHost: localhost\r\nOrigin: \
+                       https://page.example\r\nConnection: close\r\n\r\n";
+        stream.write_all(request.as_bytes()).unwrap();
+        assert!(until_closed(stream).starts_with(&format!("HTTP/1.1 {status}")));
+    }
+}
+
+#[test]
 fn gateway_works_with_server_only_certificate() {
     let pki = Pki::new("tls-gateway");
     let server_only = pki.ca.issue(&CertSpec {

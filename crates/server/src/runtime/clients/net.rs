@@ -632,6 +632,7 @@ fn http_config(config: &Config) -> HttpConfig {
         gateway: config.enable_grpc_gateway,
         cors: config.cors.clone(),
         host_whitelist: config.host_whitelist.clone(),
+        advertised_hosts: config.advertise_client_urls.iter().map(|url| url.host.clone()).collect(),
         profiles: init_profiling(config),
     }
 }
