@@ -15,16 +15,21 @@ from pathlib import Path
 
 import etcd3gw_scenarios
 import patroni_scenarios
+import proxy_scenarios
 from harness import Sandbox
 
 SCENARIOS: dict[str, Callable[[Sandbox], None]] = {
     "etcd3gw-requests": etcd3gw_scenarios.requests,
     "etcd3gw-live-watches": etcd3gw_scenarios.live_watches,
     "etcd3gw-past-watches": etcd3gw_scenarios.past_watches,
+    "haproxy-checks": proxy_scenarios.haproxy_checks,
+    "haproxy-retries": proxy_scenarios.haproxy_retries,
+    "nginx": proxy_scenarios.nginx,
     "patroni-leader-kill": patroni_scenarios.leader_kill,
     "patroni-failover": patroni_scenarios.failover,
     "patroni-recovery": patroni_scenarios.recovery,
     "patroni-restore": patroni_scenarios.restore,
+    "traefik": proxy_scenarios.traefik,
 }
 LOG_LINES = 30
 
