@@ -15,8 +15,8 @@ use crate::{
     ApplyDone, ApplyJob, Call, Fatal, FlushDone, FlushJob, ForwardAttempt, LogReadDone, LogReadJob,
     Member, Outcome, Principal, Request, Responder, TokenChange, WalSynced, WalTask,
 };
-use api::MemberId;
 use api::raft::Message;
+use api::{LogPosition, MemberId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::{Applied, Change};
@@ -35,6 +35,8 @@ pub enum Input<T> {
     Disconnected(MemberId),
     /// The database snapshot for peer `to` was delivered, or its transfer failed.
     SnapshotStatus { to: MemberId, arrived: bool },
+    /// The leader's database snapshot at this position did not fit on the disk.
+    NoSpaceForSnapshot(LogPosition),
     /// The time at which each connected peer became active, by member ID. The runtime must supply
     /// this input once per tick, and before each input that
     /// [depends on it](Input::depends_on_active_peers).
@@ -200,7 +202,8 @@ impl<T: Responder> Member<T> {
                 }
             }
             Input::Raft(peer) if self.backpressure.accepts(&peer.message) => self.receive(*peer),
-            Input::Raft(_) => {}
+            Input::Raft(peer) => self.on_no_memory_for(&peer.message),
+            Input::NoSpaceForSnapshot(position) => self.on_no_space_for(position),
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
             Input::Disconnected(peer) => self.on_disconnected(peer),
             Input::SnapshotStatus { to, arrived } => self.report_snapshot(to, arrived),

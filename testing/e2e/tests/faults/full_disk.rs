@@ -17,8 +17,9 @@ use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
-use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
+use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire, timeout_status};
 use prost::Message as _;
+use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -48,12 +49,24 @@ struct Fixture {
 
 impl Fixture {
     fn new(binary: &Path) -> Option<Fixture> {
+        Fixture::with(binary, |launch, _| launch)
+    }
+
+    /// Puts the WALs on another disk, so that only the backend's can be full.
+    fn with_separate_wals(flags: &[&str]) -> Option<Fixture> {
+        Fixture::with(&oxetcd_binary(), |launch, wal_dir| {
+            launch.with_flags(&[&format!("--wal-dir={}", wal_dir.display())]).with_flags(flags)
+        })
+    }
+
+    /// `adjust` gets each member's configuration, and an unused path outside the small disks.
+    fn with(binary: &Path, adjust: impl Fn(Launch, &Path) -> Launch) -> Option<Fixture> {
         let dir = TempDir::new("full");
         let mount = |n: usize| SmallDisk::mount(&dir.join(&format!("disk{n}")), DISK_BYTES);
         let disks: Vec<SmallDisk> = (0..3).map(mount).collect::<Option<_>>()?;
         let configure = |n: usize, launch: Launch| {
             let data_dir = dir.join(&format!("disk{n}")).join("data");
-            Launch { data_dir, ..launch }.with_flags(&FLAGS)
+            adjust(Launch { data_dir, ..launch }.with_flags(&FLAGS), &dir.join(&format!("wal{n}")))
         };
         let cluster =
             TestCluster::bootstrap_with(&vec![binary.to_owned(); 3], dir.path(), configure);
@@ -212,31 +225,77 @@ async fn member_survives_full_disk_until_wal_is_exhausted() {
     fixture.assert_exits_and_recovers(leader).await;
 }
 
-#[tokio::test]
-async fn follower_that_is_left_behind_ends_its_watches_until_it_has_space() {
-    oxetcd_e2e::long_test!();
-    let Some(mut fixture) = Fixture::new(&oxetcd_binary()) else { return };
+/// Fills a follower's disk, and checks that it ends its watches during `load`, which gets the
+/// indexes of the leader and of that follower.
+async fn check_left_behind(
+    mut fixture: Fixture,
+    load: impl AsyncFnOnce(&mut Fixture, usize, usize),
+) {
     let leader = fixture.cluster.leader().await;
     let follower = (leader + 1) % 3;
 
     let client = Wire::connect(&fixture.cluster.url(follower)).await;
-    let create = pb::WatchCreateRequest { key: "idle".into(), ..Default::default() };
-    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-    let first = pb::WatchRequest { request_union }.encode_to_vec();
-    let mut watch = client.stream(request::WATCH, first.into(), &[]);
+    let create = request::create(request::watch("idle", "")).encode_to_vec();
+    let mut watch = client.stream(request::WATCH, create.into(), &[]);
     assert!(watch.next::<pb::WatchResponse>().await.unwrap().unwrap().created);
 
-    // A new member's WAL has little preallocated space, so the follower soon drops entries.
     fixture.disks[follower].fill();
-    let ended = tokio::select! {
-        ended = watch.next::<pb::WatchResponse>() => ended,
-        () = fixture.load(leader, PUTS_TO_EXHAUST_WAL) => panic!("{}", fixture.cluster.logs()),
-    };
-    let status = ended.expect_err("the watch would stay silent on a member that is behind");
+    load(&mut fixture, leader, follower).await;
+    let status = watch.next::<pb::WatchResponse>().await.unwrap_err();
+    assert_ne!(status.message(), timeout_status().message(), "{}", fixture.cluster.logs());
     assert!(!fixture.cluster.server(follower).log().contains("\"fatal\""), "{status}");
+
+    let old_value = pb::RangeRequest { serializable: true, ..request::get("k1") };
+    let client = Wire::lazy(&fixture.cluster.url(follower), Duration::from_secs(1));
+    client.unary::<_, pb::RangeResponse>(request::RANGE, &old_value).await.unwrap_err();
 
     fixture.disks[follower].clear();
     fixture.assert_no_lost_writes().await;
+}
+
+#[tokio::test]
+async fn follower_with_a_full_wal_sends_its_clients_away_until_it_has_space() {
+    oxetcd_e2e::long_test!();
+    let Some(fixture) = Fixture::new(&oxetcd_binary()) else { return };
+
+    // A new member's WAL has little preallocated space, so the follower soon drops entries.
+    check_left_behind(fixture, async |fixture, leader, _| {
+        fixture.load(leader, PUTS_TO_EXHAUST_WAL).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn follower_with_a_full_backend_sends_its_clients_away_until_it_has_space() {
+    oxetcd_e2e::long_test!();
+    let Some(fixture) = Fixture::with_separate_wals(&["--memory-limit=256MiB"]) else { return };
+
+    // The follower keeps 16 MiB of unflushed changes in memory.
+    check_left_behind(fixture, async |fixture, leader, _| fixture.load(leader, 80).await).await;
+}
+
+#[tokio::test]
+async fn follower_without_space_for_a_database_sends_its_clients_away_until_it_has_space() {
+    oxetcd_e2e::long_test!();
+    let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=10"];
+    let Some(fixture) = Fixture::with_separate_wals(&flags) else { return };
+
+    // The leader discards a log that is larger than its database.
+    check_left_behind(fixture, async |fixture, leader, follower| {
+        fixture.cluster.server(follower).pause();
+        fixture.load(leader, 120).await;
+
+        let client = Wire::connect(&fixture.cluster.url(leader)).await;
+        let compact = request::compact(fixture.cluster.put_with_retry(leader, "last").await);
+        client.unary::<_, ()>(request::COMPACT, &compact).await.unwrap();
+        client.unary::<_, ()>("/etcdserverpb.Maintenance/Defragment", &()).await.unwrap();
+        for _ in 0..200 {
+            fixture.cluster.put_with_retry(leader, "small").await;
+        }
+
+        fixture.cluster.server(follower).signal(Signal::CONT);
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -143,7 +143,8 @@ struct Storage {
     is_overlay_full: bool,
     is_checking_snapshot: bool,
     is_apply_paused: bool,
-    is_wal_full: bool,
+    /// Whether what the leader sends is dropped for lack of space.
+    is_disk_full: bool,
 }
 
 /// The timers from which a member learns of stalls.
@@ -370,7 +371,7 @@ impl Health {
         let log_needs_backend =
             apply_needs_backend || storage.is_overlay_full || storage.is_checking_snapshot;
 
-        let is_receiving = self.io.bulk_received != self.bulk_received && !storage.is_wal_full;
+        let is_receiving = self.io.bulk_received != self.bulk_received && !storage.is_disk_full;
         let is_applying = self.apply.progress.is_some() && self.apply.waited_ms == 0;
         let is_syncing = self.wal.progress.is_some() && self.io.wal_calls != self.wal_calls;
         self.bulk_received = self.io.bulk_received;
@@ -568,7 +569,7 @@ impl<T> Member<T> {
             is_overlay_full: self.apply.status().unflushed_bytes > self.config.max_unwritten_bytes,
             is_checking_snapshot: self.snapshot_check.is_pending(),
             is_apply_paused: self.is_apply_paused() && self.apply.has_work(),
-            is_wal_full: self.space.has_dropped_entries(),
+            is_disk_full: self.is_left_behind() && !self.space.has_space(),
         };
         let stalls = self.health.tick(context!(self), storage, self.proposals.len() > 0);
         log_changes(&self.stalls, &stalls);

@@ -282,9 +282,11 @@ impl<T> Member<T> {
 
         let fits_in_wal =
             self.space.reserve_wal_space(wal_writer::max_encoded_size(&message.entries));
-        if is_append {
-            let is_contiguous = message.index <= self.raft.last_index();
-            self.space.on_leader_append(fits_in_wal, is_contiguous);
+        if is_append
+            && !fits_in_wal
+            && let Some(last) = message.entries.last()
+        {
+            self.on_no_space_for(last.position());
         }
 
         // A starting member cannot serve until its attributes are published, so that entry may use
@@ -377,12 +379,6 @@ impl<T> Member<T> {
         }
 
         conf.voters == [self.member_id] && conf.learners.is_empty()
-    }
-
-    /// Returns whether this follower's WAL is too full for the leader's entries. Clients should
-    /// then use other members.
-    pub fn is_left_behind(&self) -> bool {
-        self.space.has_dropped_entries() && self.leader_term.is_none()
     }
 
     /// Returns whether this member has known no leader for an election timeout.

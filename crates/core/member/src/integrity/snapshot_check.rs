@@ -194,12 +194,16 @@ impl<T> Member<T> {
                 %error,
                 "discarded an unreadable database snapshot; the leader will send another"
             ),
-            SnapshotChecked::NotKept(error) => tracing::error!(
-                remote_peer_id,
-                %error,
-                "discarded the leader's database snapshot, because this member's damaged database \
-                 could not be copied first; free some disk space, or replace this member"
-            ),
+            SnapshotChecked::NotKept(error) => {
+                tracing::error!(
+                    remote_peer_id,
+                    %error,
+                    "discarded the leader's database snapshot, because this member's damaged \
+                     database could not be copied first; free some disk space, or replace this \
+                     member"
+                );
+                self.on_no_space_for(position);
+            }
         }
 
         self.remove_unused_db_snapshot(position.index);

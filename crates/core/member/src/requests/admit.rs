@@ -379,7 +379,7 @@ impl<T> Member<T> {
             return Err((responder, api::Error::RequestTooLarge));
         }
 
-        // Reject the request if the local WAL is full. The peers might commit it, but this member
+        // Reject the request if a local disk is full. The peers might commit it, but this member
         // could not apply it or respond.
         if self.is_left_behind() {
             return Err((responder, api::Error::NoSpace));

@@ -3,6 +3,8 @@
 
 use crate::storage::wal_writer::LOW_SPACE_SEGMENTS;
 use crate::{Member, WalSynced};
+use api::LogPosition;
+use api::raft::Message;
 
 /// The space that the WAL and the backend have left.
 #[derive(Debug)]
@@ -16,9 +18,8 @@ pub struct DiskSpace {
     /// Value of `wal_free_bytes` when an append last did not fit, or 0. Puts are rejected until
     /// more than this is free.
     wal_free_at_reject: u64,
-    /// Whether the leader's latest entries were dropped because the WAL is full. A local proposal
-    /// could then not be applied here, so its client would get no response.
-    wal_dropped_entries: bool,
+    /// Where the log ended when the leader's entries or database last did not fit on a disk.
+    left_behind_at: Option<LogPosition>,
     /// Bytes of entries queued for the WAL writer and not yet synced.
     wal_inflight_bytes: u64,
     /// Bytes of accepted entries that raft has not yet returned in a `Ready`.
@@ -43,7 +44,7 @@ impl DiskSpace {
             wal_can_preallocate: true,
             wal_free_bytes: u64::MAX,
             wal_free_at_reject: 0,
-            wal_dropped_entries: false,
+            left_behind_at: None,
             wal_inflight_bytes: 0,
             wal_reserved_bytes: 0,
             backend_has_space: true,
@@ -91,11 +92,6 @@ impl DiskSpace {
         self.has_space() && self.wal_can_preallocate && self.available >= needed
     }
 
-    /// Returns whether the leader's latest entries were dropped because the WAL is full.
-    pub fn has_dropped_entries(&self) -> bool {
-        self.wal_dropped_entries
-    }
-
     /// Reserves `bytes` in the WAL and returns whether they fit. An append that needs a new segment
     /// on a full disk would be fatal.
     ///
@@ -113,18 +109,9 @@ impl DiskSpace {
         true
     }
 
-    /// Records whether the entries of an append from the leader fit in the WAL. After entries were
-    /// dropped, only an append that fits and is `contiguous` with the local log clears
-    /// `wal_dropped_entries`, because any other leaves a gap.
-    pub fn on_leader_append(&mut self, fits: bool, contiguous: bool) {
-        let leaves_gap = self.wal_dropped_entries && !contiguous;
-        self.wal_dropped_entries = !fits || leaves_gap;
-    }
-
-    /// Records that a database snapshot replaced the backend and any dropped entries. The next
-    /// tick checks the free space again.
+    /// Records that a database snapshot replaced the backend. The next tick checks the free space
+    /// again.
     pub fn on_snapshot_installed(&mut self) {
-        self.wal_dropped_entries = false;
         self.backend_has_space = true;
     }
 
@@ -142,7 +129,6 @@ impl DiskSpace {
 
         if done.free_bytes > self.wal_free_at_reject {
             self.wal_free_at_reject = 0;
-            self.wal_dropped_entries = false;
         }
 
         self.wal_has_space =
@@ -152,6 +138,30 @@ impl DiskSpace {
 }
 
 impl<T> Member<T> {
+    /// Returns whether this follower's log cannot grow, because a disk is too full for what the
+    /// leader sends. Its watchers would stay silent, so clients must use other members.
+    pub fn is_left_behind(&self) -> bool {
+        self.space.left_behind_at == Some(self.raft.last_position())
+    }
+
+    /// Records that entries or a database snapshot that end at `offered` were dropped for lack of
+    /// disk space. If the log lacks them, the member is left behind until it grows again.
+    pub(crate) fn on_no_space_for(&mut self, offered: LogPosition) {
+        let last = self.raft.last_position();
+        if offered > last {
+            self.space.left_behind_at = Some(last);
+        }
+    }
+
+    /// Reacts to an `append` that was dropped for lack of memory. That passes with the next flush,
+    /// unless the backend's disk is full.
+    pub(crate) fn on_no_memory_for(&mut self, append: &Message) {
+        let cannot_flush = self.writer.is_disk_full() || !self.has_space_for_flush();
+        if cannot_flush && let Some(last) = append.entries.last() {
+            self.on_no_space_for(last.position());
+        }
+    }
+
     /// Measures the free disk space, and updates whether the backend can take more data.
     pub(crate) fn measure_disk_space(&mut self) {
         // Read the length first, so that a concurrent flush cannot make its growth count twice.

@@ -640,8 +640,10 @@ impl LocalMember for PeerHandler {
             return Err(io::Error::other("the raft message carries no snapshot"));
         };
 
-        let file = self.snapshots.begin(snapshot.metadata.index)?;
-        Ok(incoming::sink(file, self.handles.save_progress.clone()))
+        let progress = self.handles.save_progress.clone();
+        let position =
+            api::LogPosition { term: snapshot.metadata.term, index: snapshot.metadata.index };
+        incoming::sink(&self.snapshots, position, self.inbox.clone(), progress)
     }
 }
 

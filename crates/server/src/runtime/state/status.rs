@@ -189,7 +189,7 @@ impl Status {
 
     /// Takes [`Member::is_left_behind`].
     pub fn set_left_behind(&self, is_left_behind: bool) {
-        let is_visible = self.is_replica || (self.is_caught_up() && !is_left_behind);
+        let is_visible = (self.is_replica || self.is_caught_up()) && !is_left_behind;
         if *self.visible.borrow() != is_visible {
             self.visible.send_replace(is_visible);
         }

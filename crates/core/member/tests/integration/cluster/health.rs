@@ -261,6 +261,57 @@ fn follower_with_a_full_disk_forwards_puts_until_it_is_left_behind() {
 }
 
 #[test]
+fn follower_whose_backend_cannot_be_flushed_is_left_behind_until_it_can() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.max_unwritten_bytes = 16 << 10;
+    for id in ALL {
+        cluster.add(id, &ALL);
+    }
+    let mut cluster = connect_and_elect(cluster);
+    cluster.run_jobs();
+
+    // The changes fill their memory before the WAL fills its preallocated space.
+    cluster.node(2).disk.inject(Fault::Full(0));
+    for puts in 0.. {
+        assert!(puts < 100, "the follower was never left behind");
+        if cluster.node(2).member.is_left_behind() {
+            break;
+        }
+        cluster.call(1, large_put()).unwrap();
+        cluster.advance(6000);
+        cluster.run_jobs();
+    }
+
+    cluster.node(2).disk.inject(Fault::Heal);
+    for _ in 0..20 {
+        cluster.advance(TICK_MS);
+        cluster.run_jobs();
+    }
+    assert!(!cluster.node(2).member.is_left_behind());
+    assert_eq!(cluster.hashes().len(), 1);
+}
+
+#[test]
+fn follower_without_space_for_a_database_is_left_behind_until_its_log_grows() {
+    let mut cluster = start();
+    cluster.isolated.insert(2);
+    cluster.put(1, "k");
+
+    let own = cluster.node(2).member.raft().last_position();
+    cluster.handle(2, Input::NoSpaceForSnapshot(own));
+    assert!(!cluster.node(2).member.is_left_behind(), "it does not need that snapshot");
+
+    let offered = cluster.node(1).member.raft().last_position();
+    cluster.handle(2, Input::NoSpaceForSnapshot(offered));
+    cluster.advance(5 * TICK_MS);
+    assert!(cluster.node(2).member.is_left_behind());
+
+    cluster.isolated.clear();
+    cluster.advance(5 * TICK_MS);
+    assert!(!cluster.node(2).member.is_left_behind());
+}
+
+#[test]
 fn overloaded_leader_that_drops_proposals_does_not_step_down() {
     let mut cluster = start();
 
