@@ -4,12 +4,13 @@ use crate::tools::kubernetes::{ApiServer, SHOP};
 use crate::tools::{Etcdctl, wait_until};
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::TestCluster;
+use oxetcd_e2e::forwarder::Forwarder;
 use oxetcd_e2e::net::{self, Net};
 use oxetcd_e2e::paths::{Reference, env_count, go_etcd, oxetcd_binary, service};
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::program::Program;
 use oxetcd_e2e::temp::TempDir;
-use oxetcd_e2e::wire::Wire;
+use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
 use oxetcd_e2e::{http, request};
 use prost::Message as _;
 use serde_json::json;
@@ -86,6 +87,38 @@ fn replica_restarted_without_a_leader_serves_its_old_data() {
 
     assert_eq!(etcdctl.ok("get k --consistency=s"), "k\nv\n");
     etcdctl.fails("get k --command-timeout=1s", "deadline exceeded");
+}
+
+#[test]
+fn new_replica_serves_nothing_until_it_has_had_data() {
+    let dir = TempDir::for_cluster("replica-empty");
+    let mut voter = Launch::new(&oxetcd_binary(), &dir.join("voter"));
+    let etcdctl = Etcdctl::new(&voter.client_url());
+    let leader = voter.start();
+    etcdctl.ok("put k v");
+
+    // The replica can fetch the member list, but nothing reaches it.
+    let launch = Launch::new(&oxetcd_binary(), &dir.join("replica"));
+    let link = Forwarder::start(&format!("{}:{}", launch.host, launch.peer_port));
+    link.cut();
+    etcdctl.ok(&format!("member add r1 --learner --peer-urls={}", link.url()));
+    let replica = launch
+        .with_flags(&["--name=r1", "--replica", "--initial-cluster-state=existing"])
+        .with_flags(&[
+            &format!("--initial-advertise-peer-urls={}", link.url()),
+            &format!("--initial-cluster=default={},r1={}", voter.peer_url(), link.url()),
+        ])
+        .spawn();
+    assert!(replica.wait_for_log("serving client traffic", RPC_TIMEOUT), "{}", replica.log());
+    leader.kill();
+
+    // The timeouts outlast the 7 s for which a replica with old data waits for a leader.
+    let reader = Etcdctl::new(&replica.client_url());
+    reader.fails("get k --consistency=s --dial-timeout=10s --command-timeout=10s", "caught up");
+
+    link.open();
+    let _voter = voter.start();
+    assert_eq!(reader.ok("get k --consistency=s"), "k\nv\n");
 }
 
 #[test]

@@ -353,6 +353,15 @@ impl<T> Member<T> {
         self.replica.is_some()
     }
 
+    /// Returns whether this member, which has just started, may serve clients before it has caught
+    /// up. Only a replica may, and only with data that it has had. Its own client URLs prove that,
+    /// because they follow all earlier entries, such as the one that enables auth.
+    pub fn serves_old_data(&self) -> bool {
+        let members = self.applied.members();
+        let own = members.iter().find(|member| member.id == self.member_id.0);
+        self.is_replica() && own.is_some_and(|own| !own.client_ur_ls.is_empty())
+    }
+
     /// Returns whether the published state can serve linearizable reads without ReadIndex: this
     /// member is the only member, is the leader and has applied its whole log. The result is valid
     /// until the member's next input.

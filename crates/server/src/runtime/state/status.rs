@@ -24,13 +24,15 @@ pub struct Status {
     learner: AtomicBool,
     /// Whether this member was started as a replica.
     pub is_replica: bool,
+    /// [`Member::serves_old_data`], as of the start.
+    pub serves_old_data: bool,
     /// The overall gRPC health status, reported for the empty service name.
     healthy: watch::Sender<bool>,
     /// Whether the member has applied the attributes entry that it proposes at startup, and
     /// therefore everything that was committed while it was down.
     caught_up: AtomicBool,
-    /// Whether ordinary clients are served: always by a replica, and otherwise once the member has
-    /// caught up, unless a full disk has left it behind.
+    /// Whether ordinary clients are served: once the member has caught up or if it serves old data,
+    /// unless a full disk has left it behind.
     visible: watch::Sender<bool>,
     /// When the member had loaded its data and could first hear from a leader.
     loaded_at: Instant,
@@ -57,9 +59,10 @@ impl Status {
             may_block: AtomicBool::new(!member.is_pipelined()),
             learner: AtomicBool::new(member.is_learner()),
             is_replica: member.is_replica(),
+            serves_old_data: member.serves_old_data(),
             healthy: watch::Sender::new(true),
             caught_up: AtomicBool::new(false),
-            visible: watch::Sender::new(member.is_replica()),
+            visible: watch::Sender::new(member.serves_old_data()),
             loaded_at: Instant::now(),
             removed: AtomicBool::new(false),
             can_read_locally: AtomicBool::new(false),
@@ -189,7 +192,7 @@ impl Status {
 
     /// Takes [`Member::is_left_behind`].
     pub fn set_left_behind(&self, is_left_behind: bool) {
-        let is_visible = (self.is_replica || self.is_caught_up()) && !is_left_behind;
+        let is_visible = (self.serves_old_data || self.is_caught_up()) && !is_left_behind;
         if *self.visible.borrow() != is_visible {
             self.visible.send_replace(is_visible);
         }

@@ -220,3 +220,21 @@ fn wiped_voter_without_a_learner_slot_is_removed_only_for_a_smaller_quorum() {
         assert_eq!(cluster.node(leader).member.applied().conf_state().voters.len(), 3);
     }
 }
+
+#[test]
+fn replica_serves_old_data_only_once_it_has_caught_up_before() {
+    let (mut cluster, leader, replica) = with_replica(&[1]);
+    assert!(!cluster.node(replica).member.serves_old_data());
+
+    // It has all keys now, but cannot know that until its own proposal returns.
+    cluster.filter = Box::new(|message| message.kind != MessageType::MsgProp);
+    cluster.put(leader, "k");
+    cluster.advance(2000);
+    assert_eq!(cluster.hashes().len(), 1);
+    assert!(!cluster.node(replica).member.serves_old_data());
+
+    cluster.filter = Box::new(|_| true);
+    cluster.advance(2000);
+    assert!(cluster.node(replica).member.serves_old_data());
+    assert!(!cluster.node(leader).member.serves_old_data());
+}
