@@ -5,6 +5,7 @@ use crate::call::Stream;
 use crate::client::Client;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 #[cfg(not(feature = "tls"))]
 use sha2::{Digest as _, Sha256};
 use std::fs::{File, OpenOptions};
@@ -12,12 +13,16 @@ use std::io::{self, Write};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Size of the SHA-256 checksum at the end of the stream, in bytes.
 const CHECKSUM_BYTES: u64 = 32;
 /// Every database size is a multiple of this many bytes, so a snapshot ends with a checksum only if
 /// its size exceeds such a multiple by `CHECKSUM_BYTES`.
 const SECTOR_BYTES: u64 = 512;
+/// Time that the other members have to report a leader. It equals etcdctl's default for a command.
+const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Size and storage version of a downloaded database snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,6 +31,9 @@ pub struct SavedSnapshot {
     pub size: u64,
     /// The server's storage version, or empty if the server is too old to report it.
     pub version: String,
+    /// Whether the snapshot may lack acknowledged writes, because neither its member nor any other
+    /// that responds has a leader. Go etcd does not report this.
+    pub is_unconfirmed: bool,
 }
 
 /// Why a snapshot was not saved.
@@ -42,6 +50,11 @@ pub enum SaveError {
     },
     /// The checksum does not match the received data.
     ChecksumMismatch,
+    /// The member is cut off from its cluster or far behind it, so its data may be old.
+    Stale {
+        /// The client URL of a member that has a leader.
+        endpoint: String,
+    },
 }
 
 impl std::fmt::Display for SaveError {
@@ -55,6 +68,11 @@ impl std::fmt::Display for SaveError {
             }
             SaveError::ChecksumMismatch => f.write_str(
                 "sha256 checksum mismatch: the snapshot was corrupted in transit; save it again",
+            ),
+            SaveError::Stale { endpoint } => write!(
+                f,
+                "this member's data may be old, because it cannot catch up with the cluster's \
+                 leader; save the snapshot from {endpoint}"
             ),
         }
     }
@@ -88,14 +106,15 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails on a server error, an I/O error or a bad checksum. An incomplete download never
-    /// creates or replaces the file at `path`. A pipe or a device is written to directly.
+    /// Fails on a server error, an I/O error or a bad checksum, or if the cluster goes on without
+    /// the member. An incomplete download never creates or replaces the file at `path`. A pipe or a
+    /// device is written to directly.
     ///
     /// # Cancel safety
     /// If this method is dropped, it deletes its partial download and does not change `path`.
     pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, SaveError> {
         if let Some(mut pipe) = open_in_place(path)? {
-            return receive(self.snapshot().await?, &mut pipe, |_, _| ()).await;
+            return self.receive_snapshot(self.snapshot().await?, &mut pipe, |_, _| ()).await;
         }
 
         let mut part = path.as_os_str().to_owned();
@@ -111,9 +130,80 @@ impl Client {
     async fn save_part(&self, part: &Path) -> Result<SavedSnapshot, SaveError> {
         let mut file = create(part)?;
         let stream = self.snapshot().await?;
-        let saved = receive(stream, &mut file, |_, _| ()).await?;
+        let saved = self.receive_snapshot(stream, &mut file, |_, _| ()).await?;
         file.sync_all()?;
         Ok(saved)
+    }
+
+    /// Writes a stream from [`Client::snapshot`] to `to` and verifies its trailing checksum. After
+    /// each chunk, calls `progress` with the bytes received and the bytes remaining. The server's
+    /// count of remaining bytes excludes the checksum.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let mut bytes = Vec::new();
+    /// let stream = client.snapshot().await?;
+    /// let saved = client.receive_snapshot(stream, &mut bytes, |_, _| ()).await?;
+    /// assert_eq!(bytes.len() as u64, saved.size);
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like [`Client::save_snapshot`]. The data written so far is then not a valid snapshot.
+    pub async fn receive_snapshot(
+        &self,
+        mut stream: Stream<pb::SnapshotResponse>,
+        to: &mut impl Write,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<SavedSnapshot, SaveError> {
+        let mut verifier = Verifier::default();
+        while let Some(chunk) = stream.next().await? {
+            if !verifier.saved.is_unconfirmed
+                && let Some(source) = chunk.unconfirmed()
+            {
+                if let Some(endpoint) = self.find_voter_with_leader(source).await {
+                    return Err(SaveError::Stale { endpoint });
+                }
+                verifier.saved.is_unconfirmed = true;
+            }
+
+            to.write_all(&chunk.blob)?;
+            verifier.update(&chunk);
+            progress(verifier.saved.size, chunk.remaining_bytes);
+        }
+
+        verifier.finish()
+    }
+
+    /// Returns the client URL of a voter other than `source` that reports a leader. A learner is no
+    /// witness, because it keeps reporting a leader that is gone.
+    async fn find_voter_with_leader(&self, source: pb::ResponseHeader) -> Option<String> {
+        // Leave at least half of the caller's time for the download.
+        let half_left = self.deadline.map(|deadline| (deadline - Instant::now()) / 2);
+        let client = self.with_timeout(LEADER_SEARCH_TIMEOUT).limited_to(half_left);
+
+        let list = client.send(pb::MemberListRequest { linearizable: false }).await.ok()?;
+        let others = list.members.into_iter().filter(|member| member.id != source.member_id);
+        let urls = others.flat_map(|member| member.client_ur_ls);
+        let mut statuses: FuturesUnordered<_> = urls
+            .map(|url| {
+                let member = client.with_endpoint(&url);
+                async move { (url, member.status().await) }
+            })
+            .collect();
+
+        while let Some((url, status)) = statuses.next().await {
+            let Ok(status) = status else { continue };
+
+            // A URL such as `localhost` can lead to another server than the one that advertises it.
+            let header = status.header.unwrap_or_default();
+            let is_peer =
+                header.cluster_id == source.cluster_id && header.member_id != source.member_id;
+            if is_peer && !status.is_learner && status.leader != 0 {
+                return Some(url);
+            }
+        }
+        None
     }
 }
 
@@ -186,27 +276,6 @@ pub fn is_stdout(path: &Path) -> bool {
 pub fn sync_directory_of(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(parent)?.sync_all()
-}
-
-/// Writes a snapshot stream to `to` and verifies its trailing checksum. After each chunk, calls
-/// `progress` with the bytes received and the bytes remaining. The server's count of remaining
-/// bytes excludes the checksum.
-///
-/// # Errors
-/// Fails like [`Client::save_snapshot`]. The data written so far is then not a valid snapshot.
-pub async fn receive(
-    mut stream: Stream<pb::SnapshotResponse>,
-    to: &mut impl Write,
-    mut progress: impl FnMut(u64, u64),
-) -> Result<SavedSnapshot, SaveError> {
-    let mut verifier = Verifier::default();
-    while let Some(chunk) = stream.next().await? {
-        to.write_all(&chunk.blob)?;
-        verifier.update(&chunk);
-        progress(verifier.saved.size, chunk.remaining_bytes);
-    }
-
-    verifier.finish()
 }
 
 /// SHA-256 from the TLS library, which is twice as fast as `sha2` on CPUs without SHA instructions.

@@ -40,6 +40,12 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
     };
 
     log::info("", "snapshot/v3_snapshot.go:121", "saved", &[("path", log_string(&path))]);
+    if saved.is_unconfirmed {
+        eprint_line(
+            "Warning: the snapshot may lack acknowledged writes, because no leader has confirmed \
+             it, and no other member reports one",
+        );
+    }
     if snapshot::is_stdout(Path::new(&path)) {
         return Ok(());
     }
@@ -145,10 +151,11 @@ async fn download(
             progress.get_or_insert_with(|| Progress::bytes("saved", saved.saturating_add(left)));
         bar.set(saved)
     };
-    let outcome = snapshot::receive(stream, &mut cli::Blocking(file), on_progress).await;
+    let outcome = client.receive_snapshot(stream, &mut cli::Blocking(file), on_progress).await;
     drop(progress);
 
-    let was_cut_short = matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_)));
+    let was_cut_short =
+        matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_) | SaveError::Stale { .. }));
     if !was_cut_short {
         log::info(
             "client",

@@ -35,3 +35,18 @@ impl KeyValue {
         String::from_utf8_lossy(&self.value)
     }
 }
+
+impl pb::SnapshotResponse {
+    /// Marks a snapshot that may lack acknowledged writes, because no leader has confirmed it.
+    ///
+    /// The mark is a header without a term. Go etcd sends no header here, and its clients and its
+    /// proxy pass one on.
+    pub fn mark_unconfirmed(&mut self, header: pb::ResponseHeader) {
+        self.header = Some(pb::ResponseHeader { raft_term: 0, ..header });
+    }
+
+    /// Returns the header of a snapshot that is [marked](Self::mark_unconfirmed) as unconfirmed.
+    pub fn unconfirmed(&self) -> Option<pb::ResponseHeader> {
+        self.header.filter(|header| header.raft_term == 0)
+    }
+}

@@ -143,8 +143,9 @@ pub enum Output<T> {
     /// follower has at most one.
     ReadLog(Box<LogReadJob>),
     /// The backend has been flushed. Stream a database snapshot of the latest published `Applied`
-    /// to the caller.
-    Snapshot { responder: T },
+    /// to the caller. Unless `is_confirmed`, it may lack acknowledged writes, and a client must be
+    /// told so.
+    Snapshot { responder: T, is_confirmed: bool },
     /// The member has published its name and client URLs and is ready to serve clients.
     Serving,
     /// Send `message` to the peer with a database snapshot of `applied`, then report the result as

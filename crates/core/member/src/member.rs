@@ -323,6 +323,11 @@ impl<T> Member<T> {
                 Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) => {
                     self.leader_timeout_error()
                 }
+                // The survivor of a lost quorum may have the only copy of the data.
+                Request::Snapshot(_) => {
+                    self.writer.request_db_snapshot(read.responder, false);
+                    continue;
+                }
                 _ => api::Error::Timeout,
             };
             self.reply(read.responder, Err(error));

@@ -164,7 +164,7 @@ pub trait MemberApi: Send + Sync + 'static {
     fn range_rest(&self, cursor: store::RangeCursor, owner: crate::Owner) -> ChunkStream<Bytes>;
 
     /// Serves `Maintenance.Snapshot`: the chunks of a database snapshot, followed by its digest.
-    /// The responses have no header.
+    /// The responses have a header only to mark the snapshot as unconfirmed.
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse>;
     /// Opens a watch stream for `caller`. `client` names it in the list of lagging watchers.
     fn watch(&self, caller: Caller, client: String, owner: crate::Owner) -> WatchStream;

@@ -18,4 +18,5 @@ pub mod repair;
 mod replicas;
 mod replication;
 mod rolling;
+mod saves;
 mod waiting;

@@ -850,7 +850,7 @@ impl World {
 
             // The damaged member repeats a request that was refused.
             Output::Reply { responder: Responder::Resync { .. } | Responder::Backup, .. } => Ok(()),
-            Output::Snapshot { responder: Responder::Resync { from, incarnation } } => {
+            Output::Snapshot { responder: Responder::Resync { from, incarnation }, .. } => {
                 self.send_database(id, from, incarnation)
             }
 
@@ -882,7 +882,7 @@ impl World {
                 Ok(())
             }
 
-            Output::Snapshot { responder: Responder::Client(call) } => {
+            Output::Snapshot { responder: Responder::Client(call), .. } => {
                 self.begin_db_snapshot(id, call)
             }
             Output::Snapshot { .. } => Err("a snapshot was forwarded".into()),

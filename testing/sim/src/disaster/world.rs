@@ -820,7 +820,7 @@ impl World {
                     }
                 }
             }
-            Output::Snapshot { responder } => {
+            Output::Snapshot { responder, .. } => {
                 if let Some(Pending::Database(to, source)) = self.calls.remove(&responder) {
                     let result = self.finish_repair(to, &source, &read_database(&applied)?);
                     self.handle_failure(to, result)?;

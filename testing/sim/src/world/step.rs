@@ -199,7 +199,7 @@ impl World {
                 self.flush_job = Some(job);
                 Ok(())
             }
-            Output::Snapshot { responder: call_id } => self.begin_db_snapshot(call_id),
+            Output::Snapshot { responder: call_id, .. } => self.begin_db_snapshot(call_id),
             Output::Note(text) | Output::RaftLog(raft::LogLine { text, .. }) => {
                 self.log_event(|| text);
                 Ok(())

@@ -225,7 +225,7 @@ impl<T> Member<T> {
                 Request::LeaseKeepAlive(r) => self.keep_alive(responder, &principal, LeaseId(r.id)),
                 Request::LeaseTimeToLive(r) => self.time_to_live(responder, &principal, &r),
                 Request::Downgrade(r) => self.process_downgrade(responder, &principal, &r),
-                Request::Snapshot(_) => self.writer.request_db_snapshot(responder),
+                Request::Snapshot(_) => self.writer.request_db_snapshot(responder, true),
                 request => self.out.push(Output::Read { responder, principal, request }),
             }
         }

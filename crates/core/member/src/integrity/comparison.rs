@@ -308,6 +308,6 @@ impl<T> Member<T> {
         if let Some(audit) = &mut self.audit {
             audit.on_database_sent(peer);
         }
-        self.writer.request_db_snapshot(responder);
+        self.writer.request_db_snapshot(responder, false);
     }
 }

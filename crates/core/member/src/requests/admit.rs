@@ -114,10 +114,7 @@ impl<T> Member<T> {
                 self.writer.request_defragment(responder);
                 Ok(())
             }
-            Request::Snapshot(_) => {
-                self.writer.request_db_snapshot(responder);
-                Ok(())
-            }
+            Request::Snapshot(_) => self.read(responder, principal, request),
             Request::Hash(_) | Request::HashKv(_) => self.read_now(responder, principal, request),
             Request::MoveLeader(r) => self.move_leader(responder, MemberId(r.target_id)),
             Request::Downgrade(r) => self.downgrade(responder, principal, r),
@@ -553,7 +550,14 @@ impl<T> Member<T> {
             }
         }
 
-        let deadline_ms = self.now_ms + request_timeout_ms(&self.config);
+        // A snapshot is also served without a read index. The time without a leader counts toward
+        // its wait, so that the survivor of a lost quorum responds within any client's deadline.
+        let mut timeout_ms = request_timeout_ms(&self.config);
+        if let Request::Snapshot(_) = request {
+            timeout_ms = timeout_ms.saturating_sub(self.leadership.leaderless_ms(self.now_ms));
+        }
+
+        let deadline_ms = self.now_ms + timeout_ms;
         self.reads.push(PendingRead {
             responder,
             principal: principal.clone(),

@@ -33,7 +33,8 @@ enum JobState {
 /// The responders of client requests that a flush serves.
 #[derive(Debug)]
 pub struct FlushWaiters<T> {
-    pub db_snapshots: Vec<T>,
+    /// Each with whether a read index has confirmed the state.
+    pub db_snapshots: Vec<(T, bool)>,
     pub defragments: Vec<T>,
 }
 
@@ -49,7 +50,8 @@ impl<T> FlushWaiters<T> {
     }
 
     pub fn into_responders(self) -> impl Iterator<Item = T> {
-        self.db_snapshots.into_iter().chain(self.defragments)
+        let db_snapshots = self.db_snapshots.into_iter().map(|(responder, _)| responder);
+        db_snapshots.chain(self.defragments)
     }
 }
 
@@ -149,8 +151,8 @@ impl<T> BackendWriter<T> {
     // ---- Client requests ----
 
     /// Queues a request for a database snapshot, which the next flush serves.
-    pub fn request_db_snapshot(&mut self, responder: T) {
-        self.queued.db_snapshots.push(responder);
+    pub fn request_db_snapshot(&mut self, responder: T, is_confirmed: bool) {
+        self.queued.db_snapshots.push((responder, is_confirmed));
     }
 
     /// Queues a Defragment request, which the next defragmentation to begin serves.
@@ -174,7 +176,7 @@ impl<T> BackendWriter<T> {
     }
 
     /// Removes the requests for a database snapshot that the last flush has served.
-    pub fn take_db_snapshots(&mut self) -> Vec<T> {
+    pub fn take_db_snapshots(&mut self) -> Vec<(T, bool)> {
         mem::take(&mut self.serving.db_snapshots)
     }
 

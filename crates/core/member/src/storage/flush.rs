@@ -232,8 +232,8 @@ impl<T> Member<T> {
         self.publish(publication);
         self.send_snapshots();
 
-        for responder in self.writer.take_db_snapshots() {
-            self.out.push(Output::Snapshot { responder });
+        for (responder, is_confirmed) in self.writer.take_db_snapshots() {
+            self.out.push(Output::Snapshot { responder, is_confirmed });
         }
         if let Some(defragmented) = defragmented {
             self.complete_defragments(&defragmented);

@@ -17,6 +17,7 @@ use crate::runtime::state::inbox::{Inbox, Message};
 use crate::runtime::state::responder::Responder;
 use crate::runtime::state::wal_queue::WalQueue;
 use api::MemberId;
+use api::pb::etcdserverpb as pb;
 use member::{ApplyDone, Effects, Fatal, Input, IoProgress, Member, Output, Verify, WalTask};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -423,7 +424,9 @@ impl Core {
                         self.shared.lifecycle.fail(error);
                     }
                 }
-                Output::Snapshot { responder } => self.open_db_snapshot(responder),
+                Output::Snapshot { responder, is_confirmed } => {
+                    self.open_db_snapshot(responder, is_confirmed)
+                }
                 Output::Published { applied, changes } => {
                     self.shared.applied.publish(applied.clone());
                     published.push((applied, changes));
@@ -492,14 +495,24 @@ impl Core {
     }
 
     /// Opens a database snapshot of the applied state, and sends it to `responder`.
-    fn open_db_snapshot(&self, responder: Responder) {
+    fn open_db_snapshot(&self, responder: Responder, is_confirmed: bool) {
         let applied = self.member.applied();
 
         match responder {
             Responder::Snapshot(out) => {
-                let version = applied.storage_version().unwrap_or_default().to_owned();
+                let mut template = pb::SnapshotResponse {
+                    version: applied.storage_version().unwrap_or_default().to_owned(),
+                    ..Default::default()
+                };
+                if !is_confirmed {
+                    warn!(
+                        "sending a database snapshot that may be old, because no leader confirms it"
+                    );
+                    template.mark_unconfirmed(applied.header());
+                }
+
                 let snapshot = self.shared.db_snapshots.open(|| applied.db_snapshot());
-                let _ = out.send(Ok((snapshot, version)));
+                let _ = out.send(Ok((snapshot, template)));
             }
             Responder::Backup(out) => {
                 let snapshot = self.shared.db_snapshots.open(|| applied.db_snapshot());

@@ -274,26 +274,27 @@ async fn read_part(
 }
 
 /// Returns the messages of a database snapshot, followed by one with its SHA-256 digest. `opened`
-/// yields the caller, the snapshot and its storage version.
+/// yields the caller, the snapshot and the fields that all messages share.
 pub fn snapshot(
     handles: Arc<Handles>,
     readers: Readers,
     owner: Owner,
-    opened: impl Future<Output = Result<(Principal, OutgoingSnapshot, String), api::Error>>
-    + Send
+    opened: impl Future<
+        Output = Result<(Principal, OutgoingSnapshot, pb::SnapshotResponse), api::Error>,
+    > + Send
     + 'static,
 ) -> ChunkStream<pb::SnapshotResponse> {
-    let steps = opened.map_ok(|(principal, db_snapshot, version)| {
+    let steps = opened.map_ok(|(principal, db_snapshot, template)| {
         let principal = principal.without_auth_revision();
         let digest = digest::Context::new(&digest::SHA256);
         let started = Instant::now();
-        let log = SnapshotSave::start(db_snapshot.size(), &version);
+        let log = SnapshotSave::start(db_snapshot.size(), &template.version);
         let reader = SnapshotReader {
             owner,
             handles,
             principal,
             db_snapshot,
-            version,
+            template,
             digest,
             sent: 0,
             started,
@@ -317,7 +318,7 @@ struct SnapshotReader {
     handles: Arc<Handles>,
     principal: Principal,
     db_snapshot: OutgoingSnapshot,
-    version: String,
+    template: pb::SnapshotResponse,
     /// AWS-LC hashes twice as fast as the `sha2` crate on CPUs without SHA instructions.
     digest: digest::Context,
     /// Bytes read so far.
@@ -357,9 +358,10 @@ impl SnapshotReader {
         memory.set_purpose(Purpose::Transit);
         let mut buffer = memory.attach(buffer.into());
         let mut messages = Vec::new();
-        let message = |blob, remaining_bytes| {
-            let version = self.version.clone();
-            pb::SnapshotResponse { header: None, remaining_bytes, blob, version }
+        let message = |blob, remaining_bytes| pb::SnapshotResponse {
+            remaining_bytes,
+            blob,
+            ..self.template.clone()
         };
 
         while !buffer.is_empty() {

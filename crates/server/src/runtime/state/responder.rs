@@ -3,6 +3,7 @@
 use super::db_snapshot;
 use super::request_tracker::Tracker;
 use api::pb::etcdserverpb as pb;
+use api::pb::etcdserverpb::SnapshotResponse;
 use api::pb::mvccpb::KeyValue;
 use grpc::memory::{CallMemory, EXEMPT_BYTES};
 use member::fair::Flow;
@@ -38,8 +39,10 @@ pub enum Responder {
         flow: Flow,
         tracker: Option<Box<Tracker>>,
     },
-    /// A Snapshot stream. Receives the database snapshot and its storage version.
-    Snapshot(oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, String), api::Error>>),
+    /// A Snapshot stream. Receives the database snapshot, and the fields that all messages share.
+    Snapshot(
+        oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, SnapshotResponse), api::Error>>,
+    ),
     /// A snapshot for continuous backup. Receives the database snapshot and its point in history.
     Backup(
         oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, store::capture::Point), api::Error>>,

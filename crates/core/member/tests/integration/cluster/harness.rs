@@ -100,6 +100,8 @@ pub struct Cluster {
     pub next_request_id: RequestId,
     pub responses: BTreeMap<RequestId, Outcome>,
     pub reads: BTreeMap<RequestId, i64>,
+    /// Whether each database snapshot for a client was confirmed.
+    pub confirmations: BTreeMap<RequestId, bool>,
     /// Requests whose clients have stopped waiting.
     canceled: Rc<RefCell<BTreeSet<RequestId>>>,
     /// The message types that have been sent between connected members.
@@ -197,6 +199,7 @@ impl Cluster {
             next_request_id: 0,
             responses: BTreeMap::new(),
             reads: BTreeMap::new(),
+            confirmations: BTreeMap::new(),
             canceled: Rc::default(),
             sent_types: BTreeSet::new(),
             inflight_snapshots: Vec::new(),
@@ -294,6 +297,9 @@ impl Cluster {
             }
             Output::Read { responder, .. } => {
                 self.reads.insert(responder.request_id, node.member.applied().revision().0);
+            }
+            Output::Snapshot { responder, is_confirmed } => {
+                self.confirmations.insert(responder.request_id, is_confirmed);
             }
             Output::Apply(job) => node.apply_job = Some(job),
             Output::Flush(job) => node.jobs.push_back(*job),

@@ -410,8 +410,8 @@ impl grpc::MemberApi for Handler {
             };
 
             let tracker = this.track_call(&caller, &principal, Category::Administration);
-            let (snapshot, version) = tracker.run(open).await?;
-            Ok((principal, snapshot, version))
+            let (snapshot, template) = tracker.run(open).await?;
+            Ok((principal, snapshot, template))
         };
 
         streams::snapshot(self.readers.handles.clone(), self.readers.clone(), owner, opened)
