@@ -70,6 +70,7 @@ pub use lifecycle::decision;
 pub use membership::{join, moves, v2};
 pub use recovery::{repair, restore};
 
+pub use reads::rewind::REWOUND_MS;
 pub use reads::watch_access::WatchAccess;
 pub use reads::{coalesce, read, watch};
 

@@ -78,6 +78,8 @@ pub struct Member<T> {
     pub(crate) followed_memory: Option<(crate::memory::MemoryPlan, u64)>,
     pub(crate) proposals: Proposals<T>,
     pub(crate) reads: read_index::ReadIndexQueue<T>,
+    /// For how long this process has served a [rewound](Applied::is_rewound) state.
+    pub(crate) rewound_ms: u64,
     pub(crate) forwarder: forward::Forwarder<T>,
     pub(crate) leases: leases::Leases<T>,
 
@@ -199,6 +201,7 @@ impl<T> Member<T> {
         self.priority.tick(context!(self));
         self.tick_leases();
         self.tick_versions();
+        self.tick_rewind();
 
         if let Some(audit) = &mut self.audit {
             audit.tick(context!(self));

@@ -87,6 +87,7 @@ pub struct Applied {
     pub(crate) term: Term,
     pub(crate) revision: Revision,
     pub(crate) compact_revision: Revision,
+    pub(crate) is_rewound: bool,
     pub(crate) keys: KeyIndex,
     pub(crate) backend: Backend,
     pub(crate) leases: Tree<Vec<LeaseId>, Lease>,
@@ -125,6 +126,11 @@ impl Applied {
     /// Returns the revision of the last compaction, or -1 if there was none.
     pub fn compact_revision(&self) -> Revision {
         self.compact_revision
+    }
+    /// Returns whether the revision has recently gone back, as in a restore. Clients may then have
+    /// seen later revisions of the former history.
+    pub fn is_rewound(&self) -> bool {
+        self.is_rewound
     }
     pub fn conf_state(&self) -> &ConfState {
         &self.conf_state

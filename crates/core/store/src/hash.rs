@@ -96,7 +96,12 @@ impl Applied {
 
             for (key, value) in self.backend.pairs(bucket)? {
                 // Skip the metadata that may differ between members with the same contents.
-                let local = [schema::CONSISTENT_INDEX, schema::TERM, schema::STORAGE_VERSION];
+                let local = [
+                    schema::CONSISTENT_INDEX,
+                    schema::TERM,
+                    schema::STORAGE_VERSION,
+                    schema::REWOUND,
+                ];
                 if bucket != schema::META || !local.contains(&key.as_ref()) {
                     crc.add(&key);
                     crc.add(&value);

@@ -31,6 +31,9 @@ pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 pub const FORMER_TERMS: &[u8] = b"oxetcdFormerTerms";
 /// The key in `meta` with the backup from which this cluster was restored. Go etcd ignores it.
 pub const RESTORED_FROM: &[u8] = b"oxetcdRestoredFrom";
+/// The key in `meta` that exists while [`Applied::is_rewound`](crate::Applied::is_rewound). Go etcd
+/// ignores it.
+pub const REWOUND: &[u8] = b"oxetcdRewound";
 pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 pub const DOWNGRADE: &[u8] = b"downgrade";
 

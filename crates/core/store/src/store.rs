@@ -451,6 +451,34 @@ impl Store {
         self.set(schema::META, schema::STORAGE_VERSION, bytes);
     }
 
+    /// Sets [`Applied::is_rewound`] on this member only.
+    pub fn set_rewound(&mut self, is_rewound: bool) {
+        if self.state.is_rewound != is_rewound {
+            self.state.is_rewound = is_rewound;
+            self.set(schema::META, schema::REWOUND, is_rewound.then(|| Bytes::from_static(&[1])));
+        }
+    }
+
+    /// Returns by how much a restore has raised the revision, which may be 0. Returns `None` unless
+    /// the store comes from a restore and has applied nothing since.
+    pub fn restore_bump(&self) -> Option<i64> {
+        // Go's etcdutl and ours both leave term 1, in which other stores have only members.
+        let Applied { term, revision, cluster_version, .. } = &self.state;
+        let has_run = cluster_version.is_some() || *revision > Revision(1);
+        if *term != api::Term(1) || !has_run {
+            return None;
+        }
+
+        // A bump adds a revision without a key, and schedules its compaction.
+        let recorded =
+            self.records.iter_from(crate::index::Rev::default()).map(|record| record.rev.main);
+        let previous =
+            recorded.filter(|recorded| recorded < revision).last().unwrap_or(Revision(1));
+        let is_bumped =
+            self.state.compact_revision == *revision && self.compaction_phase().is_some();
+        Some(if is_bumped { revision.0 - previous.0 } else { 0 })
+    }
+
     /// Sets the value of [`FORMER_TERMS`](schema::FORMER_TERMS) on this member only.
     pub fn set_former_terms(&mut self, terms: Bytes) {
         self.set(schema::META, schema::FORMER_TERMS, Some(terms));

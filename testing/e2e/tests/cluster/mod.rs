@@ -17,6 +17,7 @@ mod proxies;
 pub mod repair;
 mod replicas;
 mod replication;
+mod rewinds;
 mod rolling;
 mod saves;
 mod waiting;

@@ -110,6 +110,7 @@ impl<T> Member<T> {
         self.end_probation_if_caught_up();
         self.resize_store();
         self.monitor_storage_version();
+        self.end_rewind_if_due();
         self.release_reads();
 
         // Drain raft's `Ready`s again, because the calls above can make proposals: on becoming the

@@ -103,6 +103,7 @@ pub(super) fn assemble<T>(
         defragment(&mut store, &layout.db, threshold)?;
     }
 
+    crate::reads::rewind::mark(&mut store, &provenance);
     store.set_identity(Identity { cluster_id, member_id });
     let (applied, _) = store.publish();
     tracing::info!(current_rev = applied.revision().0, "kvstore restored");
@@ -192,6 +193,7 @@ pub(super) fn assemble<T>(
         followed_memory: None,
         proposals: Default::default(),
         reads: ReadIndexQueue::new(),
+        rewound_ms: 0,
         forwarder: Forwarder::new(),
         leases: leases::Leases::new(&applied, config.lease_checkpoint_ms),
         apply: ApplyQueue::new(store),

@@ -3,5 +3,6 @@
 pub mod coalesce;
 pub mod read;
 pub mod read_index;
+pub mod rewind;
 pub mod watch;
 pub mod watch_access;

@@ -13,6 +13,10 @@
 //! therefore waits until the hub has reached the revision that was published when the request
 //! arrived. Otherwise a watch created after a Put returned could receive that Put's event.
 //!
+//! # After a restore
+//! A request for which [`needs_read_index`] holds must follow a linearizable read; see
+//! `rewind.rs`.
+//!
 //! # Memory
 //! Each stream's unread events are bounded, but their sum is not. While memory is short and that
 //! sum is too large, the service *pauses*: it produces no events, and watchers later read them from
@@ -34,6 +38,15 @@ use store::{Applied, Change};
 /// How long clients have to read their events while memory is short, in milliseconds. A full outbox
 /// takes a tenth of that at 1 Gbit/s.
 pub const PAUSE_MAX_MS: u64 = 1000;
+
+/// Returns whether a linearizable read must complete before `request` goes to the [`WatchService`].
+///
+/// The service would cancel this watch, although its client may only come from a member that is
+/// ahead of this one.
+pub fn needs_read_index(applied: &Applied, request: &pb::WatchRequest) -> bool {
+    let Some(RequestUnion::CreateRequest(create)) = &request.request_union else { return false };
+    applied.is_rewound() && Revision(create.start_revision) > applied.revision() + 1
+}
 
 /// A notification that the applier has published a new state.
 #[derive(Clone, Debug)]
@@ -326,6 +339,7 @@ impl<P> WatchService<P> {
             }
         }
 
+        self.hub.set_rewound(applied.is_rewound());
         self.hub.handle(HubInput::Request { stream, request, permitted }, &mut out.hub);
     }
 

@@ -107,6 +107,7 @@ impl Store {
             term: Term(0),
             revision: Revision(1),
             compact_revision: Revision(-1),
+            is_rewound: false,
             keys: KeyIndex::default(),
             backend,
             leases: Tree::default(),
@@ -177,6 +178,7 @@ impl Store {
         self.frozen_index = self.state.index;
         self.state.term = Term(number(backend.get(schema::META, schema::TERM)?));
 
+        self.state.is_rewound = backend.get(schema::META, schema::REWOUND)?.is_some();
         self.state.storage_version = text(backend.get(schema::META, schema::STORAGE_VERSION)?);
         self.state.cluster_version = text(backend.get(schema::CLUSTER, schema::CLUSTER_VERSION)?);
         self.check_versions()?;

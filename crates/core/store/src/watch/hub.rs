@@ -189,6 +189,8 @@ pub struct Hub {
     ticking: BTreeSet<StreamId>,
     /// See [`Hub::set_live_outbox_bytes`].
     live_outbox_bytes: usize,
+    /// See [`Hub::set_rewound`].
+    is_rewound: bool,
     reading: bool,
     has_follow_ups: bool,
     watchers: usize,
@@ -215,6 +217,7 @@ impl Hub {
             timers: BTreeSet::new(),
             ticking: BTreeSet::new(),
             live_outbox_bytes: super::OUTBOX_BYTES,
+            is_rewound: false,
             reading: false,
             has_follow_ups: false,
             watchers: 0,
@@ -227,6 +230,12 @@ impl Hub {
     /// that pauses then stays synced for longer, so that a compaction does not cancel its watchers.
     pub fn set_live_outbox_bytes(&mut self, bytes: usize) {
         self.live_outbox_bytes = bytes.max(super::OUTBOX_BYTES);
+    }
+
+    /// While `is_rewound`, cancels each new watcher that starts beyond the next revision, as if the
+    /// current one had been compacted. Clients react to that by reading their keys again.
+    pub fn set_rewound(&mut self, is_rewound: bool) {
+        self.is_rewound = is_rewound;
     }
 
     /// Returns the latest revision published to the hub.
@@ -454,6 +463,10 @@ impl Hub {
         let response =
             pb::WatchResponse { header, watch_id: id, created: true, ..Default::default() };
         self.send(stream, response, out);
+
+        if self.is_rewound && start > self.revision + 1 {
+            self.cancel_compacted((stream, id), self.revision, out);
+        }
         Ok(())
     }
 

@@ -65,6 +65,8 @@ const REQUESTS_MAX: usize = 16;
 const MIN_FREE_SLOTS: usize = 48;
 /// Polling interval while waiting for a watch client to read its responses.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Pause after a linearizable read for a watch has failed, which an overloaded member does at once.
+const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An input to the `WatchService`. A client's watch request holds one of its stream's
 /// [`REQUESTS_MAX`] permits until it is handled.
@@ -224,10 +226,13 @@ impl Streams {
     }
 }
 
-/// Finds out who the client of a watch stream is.
+/// What a watch stream needs from the member before it passes a request on.
 pub trait Authenticate: Send + Sync + 'static {
     /// Authenticates `caller`. May wait for this member to catch up with the cluster.
     fn principal(&self, caller: &Caller) -> impl Future<Output = Principal> + Send;
+
+    /// Waits until this member has applied all writes that were acknowledged before the call.
+    fn read_barrier(&self) -> impl Future<Output = Result<(), api::Error>> + Send;
 }
 
 /// The credentials of a watch stream's client.
@@ -240,9 +245,16 @@ struct Client<A> {
 }
 
 impl<A: Authenticate> Client<A> {
-    /// Returns the principal of `request`, once the audit log lets it run.
+    /// Returns the principal of `request`, once it may run.
     async fn admit(&self, request: &pb::WatchRequest) -> Principal {
         let principal = self.principal().await;
+
+        while watch::needs_read_index(&self.handles.applied.load_full(), request)
+            && self.authenticator.read_barrier().await.is_err()
+        {
+            tokio::time::sleep(READ_RETRY_DELAY).await;
+        }
+
         WatchTracker::pass_audit(
             &self.handles.tracking,
             requester(&self.caller, &principal),

@@ -286,7 +286,10 @@ impl WatchProxy {
             return false;
         }
 
-        let was_merged = state.coalesce(group_id);
+        // A member that was restored cancels a watch of a future revision right after creating it.
+        // Merging would hide that from the client.
+        let is_ahead = response.created && group.next_revision > response.revision() + 1;
+        let was_merged = !is_ahead && state.coalesce(group_id);
         !was_merged
     }
 

@@ -13,6 +13,7 @@ mod health;
 mod leases;
 mod replicas;
 mod revocation;
+mod rewinds;
 mod saves;
 mod slow_disks;
 mod snapshots;

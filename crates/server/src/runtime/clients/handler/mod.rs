@@ -619,6 +619,10 @@ impl hub::Authenticate for Handler {
     fn principal(&self, caller: &Caller) -> impl Future<Output = Principal> + Send {
         Handler::principal(self, caller)
     }
+
+    fn read_barrier(&self) -> impl Future<Output = Result<(), api::Error>> + Send {
+        login::read_barrier(self)
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,63 @@
+//! Decides for how long a member counts as [rewound](store::Applied::is_rewound).
+//!
+//! A restore or `--force-new-cluster` can lower the revision. A client then resumes its watch at a
+//! revision of the former history, and would miss every event until the cluster reaches it. While
+//! the member is rewound, it cancels such a watch. It cannot tell that watch from one that waits
+//! for a future revision on purpose, so this lasts only [`REWOUND_MS`].
+//!
+//! The mark is in the backend, so it outlasts a restart and reaches new members with the database.
+//! Only the time with a leader counts, because clients cannot resume before that.
+
+use crate::consensus::apply::Publication;
+use crate::{Member, Provenance};
+use api::{LogIndex, MemberId};
+use store::Store;
+
+/// How long a member stays rewound, in milliseconds. A gRPC client waits up to two minutes between
+/// its attempts to connect.
+pub const REWOUND_MS: u64 = 10 * 60_000;
+
+/// The `--bump-revision` that is taken to pass all revisions of the former history. It is the value
+/// that etcd's and Kubernetes' guides recommend.
+const SUFFICIENT_BUMP: i64 = 1_000_000_000;
+
+/// Marks a newly opened `store` as rewound if a history begins with it at an old revision.
+pub fn mark(store: &mut Store, provenance: &Provenance) {
+    let forced_at = provenance.history.forced_at;
+    if forced_at > LogIndex(0) && forced_at >= store.consistent_index() {
+        store.set_rewound(true);
+    } else if let Some(bump) = store.restore_bump() {
+        store.set_rewound(bump < SUFFICIENT_BUMP);
+    }
+}
+
+impl<T> Member<T> {
+    /// Counts a tick toward [`REWOUND_MS`].
+    pub(crate) fn tick_rewind(&mut self) {
+        if !self.applied.is_rewound() || self.leader() == MemberId::NONE {
+            return;
+        }
+
+        if self.rewound_ms == 0 {
+            tracing::warn!(
+                revision = self.applied.revision().0,
+                duration = crate::text::duration_text(REWOUND_MS),
+                "the revision may have gone back; canceling watches that start at a future revision"
+            );
+        }
+        self.rewound_ms += self.config.tick_ms;
+    }
+
+    /// Removes the mark once its time is up, unless an entry is being applied.
+    pub(crate) fn end_rewind_if_due(&mut self) {
+        if self.rewound_ms < REWOUND_MS {
+            return;
+        }
+        let Some(store) = self.apply.idle_store_mut() else { return };
+
+        store.set_rewound(false);
+        let publication = Publication::of(store);
+        self.publish(publication);
+        self.rewound_ms = 0;
+    }
+}
