@@ -274,6 +274,37 @@ async fn restore_prefix_undoes_changes() {
     );
 }
 
+#[test]
+fn restore_prefix_refuses_a_cluster_at_a_lower_revision() {
+    let fixture = Fixture::local();
+    let source = fixture.member("source").start();
+    fixture.on(&source, "put p/k old");
+    let early = fixture.sync(&source);
+    for _ in 0..3 {
+        fixture.on(&source, "put other v");
+    }
+    let last = fixture.sync(&source);
+    let timeline = fixture.timelines()[0]["timeline"].as_str().unwrap().to_owned();
+
+    // The target is past the state to restore, but not past what the tenant's clients have seen.
+    let target = fixture.plain("target").start();
+    while fixture.revision(&target) < last - 1 {
+        fixture.on(&target, "put own v");
+    }
+    let restore = format!(
+        "--endpoints={} backup restore-prefix $URL p/ --to {early} --timeline={timeline}",
+        target.client_url()
+    );
+    fixture.assert_fails(&restore, &["snapshot split", "--allow-lower-revision"]);
+    assert_eq!(fixture.revision(&target), last - 1);
+
+    fixture.etcdctl(&format!("{restore} --allow-lower-revision"));
+    assert_eq!(fixture.on(&target, "del p/k"), "1\n");
+
+    fixture.etcdctl(&restore);
+    assert_eq!(fixture.on(&target, "get p/k"), "p/k\nold\n");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_prefix_leaves_a_concurrently_changed_key_alone() {
     let fixture = Fixture::local();

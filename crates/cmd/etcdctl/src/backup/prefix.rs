@@ -6,11 +6,11 @@ use crate::kv::rpc_error;
 use api::LeaseId;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
-use archive::restore::Observer as _;
+use archive::restore::{Choice, Observer as _};
 use base64::Engine as _;
 use bytes::Bytes;
 use cli::progress::Progress;
-use cli::{Call, Command, Exit, Flag, Out, print_line};
+use cli::{Call, Command, Exit, Flag, Out, Parsed, print_line};
 use etcdutl::Steps;
 use pb::request_op::Request;
 use prost::Message as _;
@@ -46,6 +46,11 @@ pub const COMMAND: Command = Command {
         Flag::switch(
             "regrant-leases",
             "Also restore keys that had a lease, and grant expired leases again",
+        ),
+        Flag::switch(
+            "allow-lower-revision",
+            "Also restore into a cluster whose revision is below the backup's. Clients that saw \
+             the backup's revisions, such as Kubernetes, must then be restarted",
         ),
     ],
     range_args: (2, None),
@@ -104,22 +109,13 @@ fn run(call: &mut Call) -> Result<(), Exit> {
         ));
     }
 
-    // Read the cluster's ID from the header of any response.
-    let probe = pb::RangeRequest { count_only: true, ..range(&prefixes[0]) };
-    let header = ctl.block_on(ctl.timed().send(probe)).map_err(rpc_error)?.header;
-    let cluster_id = api::ClusterId(header.unwrap_or_default().cluster_id);
-
-    // Select the backup, which must be from this cluster unless the user has named its timeline.
     let steps = Steps::cancelable()?;
     let selection = Selection::from_flags(call, &steps, true).map_err(Exit::error)?;
-    let timeline = selection.choice.timeline;
-    if !timeline.is_related_to(cluster_id) && flags.text("timeline").is_empty() {
-        return Err(Exit::error(format!(
-            "the backup is not from this cluster ({cluster_id:x}); check --endpoints, or confirm \
-             with --timeline={}",
-            archive::names::timeline(timeline)
-        )));
-    }
+
+    // Read the header only now, so that a cluster is never behind its own backup.
+    let probe = pb::RangeRequest { count_only: true, ..range(&prefixes[0]) };
+    let header = ctl.block_on(ctl.timed().send(probe)).map_err(rpc_error)?.header;
+    check_target(&selection.choice, header.unwrap_or_default(), flags)?;
 
     // Restore the whole backup to a temporary database.
     let dir = backup::temp_dir(&super::temp_parent(call)).map_err(Exit::error)?;
@@ -156,6 +152,32 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     }
 
     report(super::describe(&restored.choice), &differences, is_dry_run, is_json)
+}
+
+/// Fails unless the `flags` allow `choice` to be restored into the cluster that has sent `header`.
+fn check_target(choice: &Choice, header: pb::ResponseHeader, flags: &Parsed) -> Result<(), Exit> {
+    let cluster_id = api::ClusterId(header.cluster_id);
+    if !choice.timeline.is_related_to(cluster_id) && flags.text("timeline").is_empty() {
+        return Err(Exit::error(format!(
+            "the backup is not from this cluster ({cluster_id:x}); check --endpoints, or confirm \
+             with --timeline={}",
+            archive::names::timeline(choice.timeline)
+        )));
+    }
+
+    // The keys' clients have seen the end of the backup, whichever state is restored.
+    let (_, last) = choice.tip();
+    let seen = last.end.revision.0;
+    if header.revision < seen && !flags.is_true("allow-lower-revision") {
+        return Err(Exit::error(format!(
+            "this cluster is at revision {}, but the backup has reached {seen}, so clients that \
+             watch these keys would miss changes without an error. To move the keys into a new \
+             cluster with their revisions, use etcdutl snapshot split. To copy them anyway, pass \
+             --allow-lower-revision, and restart those clients",
+            header.revision
+        )));
+    }
+    Ok(())
 }
 
 fn report(
