@@ -46,17 +46,20 @@ func startEtcd(binary string) *etcdCluster {
 	return c
 }
 
+func (c *etcdCluster) initialCluster() string {
+	var members []string
+	for _, m := range c.members {
+		members = append(members, m.name+"="+m.peerURL)
+	}
+	return strings.Join(members, ",")
+}
+
 // start starts a member with the flags that kubeadm gives it, followed by extraFlags.
 func (c *etcdCluster) start(m *member, binary string, extraFlags ...string) {
-	var initialCluster []string
-	for _, other := range c.members {
-		initialCluster = append(initialCluster, other.name+"="+other.peerURL)
-	}
-
 	flags := []string{
 		"--name=" + m.name,
 		"--data-dir=" + m.name,
-		"--initial-cluster=" + strings.Join(initialCluster, ","),
+		"--initial-cluster=" + c.initialCluster(),
 		"--listen-client-urls=" + m.clientURL,
 		"--advertise-client-urls=" + m.clientURL,
 		"--listen-peer-urls=" + m.peerURL,

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"syscall"
 	"time"
@@ -28,6 +29,7 @@ func runFaults() {
 	s.duringRollout("killing the leader", s.killLeader)
 	s.duringRollout("losing the leader's disk", s.loseDisk)
 	s.duringRollout("restoring an earlier state from the backup", s.restore)
+	s.duringRollout("restoring a snapshot with etcdutl", s.restoreSnapshot)
 	log.Print("passed")
 }
 
@@ -118,6 +120,33 @@ func (s *scenario) restore() {
 	for _, m := range s.etcd.members {
 		s.startOxetcd(m, "--restore-url="+s.backupURL, fmt.Sprintf("--restore-to=%d", target))
 	}
+	s.resumeAfterRestore()
+}
+
+// restoreSnapshot follows the runbook for a snapshot file, which raises the revision past all that clients have seen.
+func (s *scenario) restoreSnapshot() {
+	check(os.Mkdir("snapshots", 0o700))
+	s.saveSnapshot("old.db")
+	s.writeMarker("rolled back")
+	s.awaitWrites()
+
+	for _, m := range s.etcd.members {
+		m.process.stop(syscall.SIGKILL)
+		check(os.RemoveAll(m.name))
+	}
+	for _, m := range s.etcd.members {
+		restore := exec.Command(*etcdutlBinary, "snapshot", "restore", "snapshots/old.db",
+			"--bump-revision=1000000000", "--mark-compacted", "--name="+m.name, "--data-dir="+m.name,
+			"--initial-cluster="+s.etcd.initialCluster(), "--initial-advertise-peer-urls="+m.peerURL)
+		if output, err := restore.CombinedOutput(); err != nil {
+			log.Fatalf("failed to restore %s: %v\n%s", m.name, err, output)
+		}
+		s.etcd.start(m, *etcdBinary)
+	}
+	s.resumeAfterRestore()
+}
+
+func (s *scenario) resumeAfterRestore() {
 	s.etcd.awaitHealthy()
 	s.verifyMarker("rolled back", false)
 

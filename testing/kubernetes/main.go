@@ -1,6 +1,6 @@
 // Command harness runs a Kubernetes control plane with simulated nodes on three etcd members with mutual TLS.
 //
-//	harness [flags] faults    rolls out Deployments through a migration, two failures and a restore
+//	harness [flags] faults    rolls out Deployments through a migration, two failures and two restores
 //	harness [flags] shadow    runs `etcdutl shadow` beside Go etcd during rollouts
 //	harness [flags] measure   reports the API server's latencies, and the members' CPU time and memory
 //	harness [flags] record    counts the requests that the API server sends to etcd
@@ -21,7 +21,7 @@ var (
 	kwokDir       = flag.String("kwok", "", "directory with kwok and stages.yaml")
 	etcdBinary    = flag.String("etcd", "", "the etcd server to test")
 	goEtcdBinary  = flag.String("go-etcd", "", "the Go etcd server from which `faults` migrates, or that `shadow` follows")
-	etcdutlBinary = flag.String("etcdutl", "", "the etcdutl for `shadow`")
+	etcdutlBinary = flag.String("etcdutl", "", "the etcdutl for `faults` and `shadow`")
 	nodeCount     = flag.Int("nodes", 500, "number of nodes, and of pods; a multiple of 10")
 )
 

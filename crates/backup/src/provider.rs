@@ -23,7 +23,8 @@ const RETRY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(45);
 /// Explains a backup URL that names a file, which is most likely a database snapshot.
 pub(crate) const IS_A_FILE: &str = "this is a file, not the directory of a continuous backup; to \
                                     restore a snapshot file, run etcdutl snapshot restore FILE \
-                                    --data-dir=DIR, and start etcd without --restore-url";
+                                    --data-dir=DIR --bump-revision=1000000000 --mark-compacted, \
+                                    and start etcd without --restore-url";
 
 /// Parses and validates a backup URL.
 ///

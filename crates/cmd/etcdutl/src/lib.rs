@@ -133,6 +133,8 @@ const COMMANDS: &[Command] = &[
             Command {
                 usage: "restore <filename> --data-dir {output dir} [options]",
                 short: "Restores an etcd member snapshot to an etcd directory",
+                example: "  etcdutl snapshot restore backup.db --data-dir /var/lib/etcd \
+                          --bump-revision=1000000000 --mark-compacted",
                 flags: RESTORE_FLAGS,
                 run: Some(snapshot_restore),
                 ..Command::EMPTY

@@ -125,12 +125,11 @@ fn warn_of_ignored_wal(source: &Path) {
 }
 
 /// Warns that a cluster restored without `--bump-revision` may resume below revisions that clients
-/// have already seen. Nothing reveals this later, because the cluster looks healthy while those
-/// clients miss changes.
+/// have already seen. The members notice only a watch that resumes soon, and ahead of them.
 fn warn_of_old_revisions(newest: i64) {
     eprint_line(format!(
         "WARNING: the restored cluster resumes at revision {newest}. Clients that saw later \
-         revisions (watches, caches, Kubernetes) will miss changes without an error.\nWARNING: to \
+         revisions (watches, caches, Kubernetes) can miss changes without an error.\nWARNING: to \
          force them to resync, restore all members with --bump-revision 1000000000 \
          --mark-compacted."
     ));

@@ -248,7 +248,8 @@ fn check_revisions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         );
 
         let remedy = "the members may have been restored from different snapshots. Save a \
-                      snapshot of each member, choose one, and restore all members from it";
+                      snapshot of each member, choose one, and restore all members from it with \
+                      --bump-revision=1000000000 --mark-compacted";
         findings.push(cluster_finding(Critical, "revision", problem, remedy));
     }
 }
@@ -308,7 +309,8 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
                 let remedy = "if they are meant to be one cluster, stop their clients, save a \
                               snapshot of each server, and stop the servers. Then restore the \
                               snapshot that you want for each member, with its own --name and \
-                              --initial-advertise-peer-urls and a common --initial-cluster";
+                              --initial-advertise-peer-urls and a common --initial-cluster, and \
+                              with --bump-revision=1000000000 --mark-compacted";
                 findings.push(cluster_finding(Critical, "duplicate-id", problem, remedy));
             }
         }
@@ -605,7 +607,8 @@ fn corruption_remedy(diagnostics: &Diagnostics, blamed: Option<&Member>) -> Stri
             member.replace_command()
         ),
         None => "stop no member, because no intact majority is known. Start any that are down; \
-                 otherwise save a snapshot of each member, and restore the right one or a backup"
+                 otherwise save a snapshot of each member, and restore the right one with \
+                 --bump-revision=1000000000 --mark-compacted, or a backup"
             .to_owned(),
     }
 }

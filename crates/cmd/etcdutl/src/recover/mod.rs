@@ -128,7 +128,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::error(
             "none of the directories can be used; see the remarks. If only a WAL is damaged, start \
              that member with --autopilot and --force-new-cluster, which rebuilds it. Otherwise \
-             restore a snapshot (etcdutl snapshot restore FILE --data-dir NEW-DIR)",
+             restore a snapshot (etcdutl snapshot restore FILE --data-dir NEW-DIR \
+             --bump-revision=1000000000 --mark-compacted)",
         ));
     };
     if let Ok(data) = best.v2_data()

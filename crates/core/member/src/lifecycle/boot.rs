@@ -309,8 +309,9 @@ fn explain_refusal(boot: &BootConfig, inspection: &Inspection, refusal: Refusal)
              of only member/snap, so replaying it would corrupt the data. No file was changed. Put \
              back the WAL and the database together. Otherwise, if the other members are healthy, \
              run etcdctl member replace for this one. If not, make this database a new cluster's: \
-             etcdutl snapshot restore {db} --skip-hash-check --data-dir NEW-DIR, with this \
-             member's --name and --initial-* flags",
+             etcdutl snapshot restore {db} --skip-hash-check --data-dir NEW-DIR \
+             --bump-revision=1000000000 --mark-compacted, with this member's --name and \
+             --initial-* flags",
             wal = layout.wal.display(),
             db = layout.db.display(),
         )),

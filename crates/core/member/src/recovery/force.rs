@@ -80,7 +80,8 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
     if replay.hard_state.commit > last {
         return Err(Fatal::Corrupt(format!(
             "--force-new-cluster: commit index {} is past the end of the WAL at {last}; use \
-             another member, or restore a snapshot (etcdutl snapshot restore)",
+             another member, or restore a snapshot (etcdutl snapshot restore \
+             --bump-revision=1000000000 --mark-compacted)",
             replay.hard_state.commit
         )));
     }
@@ -89,7 +90,8 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
     if local.removed || member_set.removed.contains(&local.member_id) {
         return Err(Fatal::Config(format!(
             "--force-new-cluster: member {:x} was removed from its cluster; use a member that was \
-             not removed, or restore a snapshot (etcdutl snapshot restore)",
+             not removed, or restore a snapshot (etcdutl snapshot restore \
+             --bump-revision=1000000000 --mark-compacted)",
             local.member_id
         )));
     }

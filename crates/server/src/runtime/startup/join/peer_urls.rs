@@ -41,7 +41,8 @@ pub fn warn_of_mismatch<T>(config: &Config, member: &Member<T>) {
             "this member is alone in its cluster although --initial-cluster lists {listed} \
              members, as happens after a restore without --name. Stop all members and restore \
              each again; for this one, run `etcdutl snapshot restore FILE --data-dir=DIR \
-             --name={} --initial-cluster={} --initial-advertise-peer-urls={configured}`",
+             --name={} --initial-cluster={} --initial-advertise-peer-urls={configured} \
+             --bump-revision=1000000000 --mark-compacted`",
             config.name, config.initial_cluster
         ),
         None => format!(
