@@ -4,7 +4,7 @@
 //! our side files. etcd's files are the truth, so a provenance that they contradict is set aside.
 //! One that only says that they are short or disputed remains evidence.
 
-use crate::{Fatal, History, Layout, Provenance, Relation, repair};
+use crate::{Fatal, History, Layout, Provenance, Relation, Rights, repair};
 use api::raft::Entry;
 use api::{Identity, Lineage, LogIndex, LogPosition, Term};
 use disk::SharedDisk;
@@ -137,7 +137,6 @@ impl<'a> DataFiles<'a> {
         // A start that found no quorum has stored half a lineage, or none.
         if by_lineage == Relation::Unknown && put_back.is_complete() {
             provenance.history.lineage = put_back;
-            provenance.rights.forget_empty_start();
         }
 
         // A log that was rolled back will reuse the indexes after its end.
@@ -161,11 +160,16 @@ impl<'a> DataFiles<'a> {
     fn apply_handling(&self, provenance: &mut Provenance, relation: Relation) {
         let Provenance { history, evidence, rights, .. } = provenance;
 
+        // An operator or Go etcd has given the member other data than it began with.
+        let has_own_data = [LogIndex(0), evidence.copied_at].contains(&self.applied);
+        if rights.began_empty() && self.handling != Handling::Untouched && !has_own_data {
+            rights.change_to(Rights::Full);
+        }
+
         match self.handling {
             // The same snapshot may have been restored again, which begins another history.
             Handling::Restored(origin) => {
                 *history = History::new(origin);
-                rights.forget_empty_start();
                 return evidence.replace_backend();
             }
             // The replay rebuilds an empty backend.
@@ -183,9 +187,6 @@ impl<'a> DataFiles<'a> {
             Handling::TakenOver | Handling::Rewritten => {}
         }
 
-        if self.handling == Handling::TakenOver {
-            rights.forget_empty_start();
-        }
         if !failpoint::mutant!("copiedFileCountsAsWitness") {
             evidence.mark_as_copy(self.applied);
         }
@@ -313,6 +314,20 @@ mod tests {
 
         let (provenance, _) = before_the_force.reconcile(forced);
         assert_eq!(provenance.history.lineage, Lineage::UNKNOWN);
+    }
+
+    #[test]
+    fn empty_start_is_forgotten_only_if_others_have_supplied_the_data() {
+        let rights_after = |handling, copied_at| {
+            let mut forgotten = Provenance { rights: Rights::Forgotten, ..stored() };
+            forgotten.evidence.copied_at = LogIndex(copied_at);
+            DataFiles { handling, ..files(3, 90) }.reconcile(forgotten).0.rights
+        };
+
+        assert_eq!(rights_after(Handling::Untouched, 0), Rights::Forgotten);
+        assert_eq!(rights_after(Handling::Copied, 90), Rights::Forgotten, "from the leader");
+        assert_eq!(rights_after(Handling::PutBack, 0), Rights::Full);
+        assert_eq!(rights_after(Handling::TakenOver, 0), Rights::Full);
     }
 
     #[test]

@@ -70,13 +70,6 @@ impl Rights {
         *self = next;
     }
 
-    /// Notes that the log with which the member began has been replaced or continued by others.
-    pub(super) fn forget_empty_start(&mut self) {
-        if self.began_empty() {
-            self.change_to(Rights::Full);
-        }
-    }
-
     /// Learns from the `view` of `peer` whether `member`, which began empty, has run before.
     /// Returns whether it may vote for that peer, or follow it.
     pub fn review(&mut self, member: MemberId, peer: MemberId, view: &PeerView) -> bool {
