@@ -218,6 +218,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("anyLeaderFollowed", "a member that has lost its data gives a deposed leader a quorum"),
     ("emptyMemberPublishes", "a member is listed as having run before it has data"),
     ("unappliedChangeIgnored", "one of two voters is trusted although a third may have been added"),
+    ("snapshotNotConfirmed", "a lagging member passes off its database snapshot as current"),
+    ("rewoundWatchKept", "a watch waits for a revision of the history before a restore"),
     ("leftoverForceObeyed", "a --force-new-cluster that was left in place splits a cluster"),
     ("disputeOutlivesData", "a dispute continues after the peer's backend was replaced"),
     ("staleProvenanceTrusted", "a provenance outlives the data that it describes"),

@@ -4,6 +4,7 @@ use super::Report;
 use super::ledger::{self, Contents};
 use super::machine::{self, MACHINES, Machine, State, layout};
 use super::world::{World, read_database};
+use Autopilot::{Always, Never, Optional, ToRecover};
 use api::Identity;
 use disk::{Crash, Fault, SimDisk};
 use member::Input;
@@ -27,7 +28,7 @@ pub(super) const NO_RECOVERY: &str = "no recovery from";
 
 /// What must happen after the faults of an episode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Expectation {
+pub(super) enum Expectation {
     /// The cluster recovers by itself, with all acknowledged writes.
     Recovery,
     /// The cluster may need an operator, but serves no state that lacks an acknowledged write of
@@ -70,21 +71,37 @@ pub(super) struct Survivor {
 /// Injects faults. `order` has the machines in a random order.
 type Episode = fn(&mut World, order: [usize; 3]) -> Result<Expectation, String>;
 
-const EPISODE_KINDS: &[(&str, Episode)] = &[
-    ("random mishaps", World::random_mishaps),
-    ("random mishaps", World::random_mishaps),
-    ("random mishaps", World::random_mishaps),
-    ("a member loses entries while another is down", World::lose_entries),
-    ("a member loses entries while another loses its volume", World::lose_entries_and_volume),
-    ("two members are rolled back", World::roll_back_majority),
-    ("reads fail for a while", World::fail_reads),
-    ("a machine is cloned", World::clone_machine),
-    ("a wrong value spreads", World::spread_wrong_value),
-    ("a wrong value spreads unnoticed", World::spread_wrong_value_unnoticed),
-    ("some members are restored", World::restore_some),
-    ("the first member loses its disk and starts alone", World::start_first_alone),
-    ("the quorum is lost", World::lose_quorum),
-    ("a peer certificate is rejected", World::reject_certificate),
+/// What an episode needs `--autopilot` for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Autopilot {
+    /// The episode is about autopilot.
+    Always,
+    /// Without it, the cluster need only be safe.
+    ToRecover,
+    Optional,
+    /// The episode is about a cluster without it.
+    Never,
+}
+
+#[rustfmt::skip]
+const EPISODE_KINDS: &[(&str, Episode, Autopilot)] = &[
+    ("random mishaps", World::random_mishaps, ToRecover),
+    ("random mishaps", World::random_mishaps, ToRecover),
+    ("random mishaps", World::random_mishaps, ToRecover),
+    ("a member loses entries while another is down", World::lose_entries, ToRecover),
+    ("a member loses entries while another loses its volume", World::lose_entries_and_volume, ToRecover),
+    ("a member starts empty beside a lagging one", World::start_empty_beside_lagging, Never),
+    ("a deposed leader meets an empty member", World::continue_deposed_leader, Never),
+    ("two members are rolled back", World::roll_back_majority, ToRecover),
+    ("reads fail for a while", World::fail_reads, Optional),
+    ("a machine is cloned", World::clone_machine, Always),
+    ("a wrong value spreads", World::spread_wrong_value, ToRecover),
+    ("a wrong value spreads unnoticed", World::spread_wrong_value_unnoticed, ToRecover),
+    ("some members are restored", World::restore_some, ToRecover),
+    ("the first member loses its disk and starts alone", World::start_first_alone, ToRecover),
+    ("the quorum is lost", World::lose_quorum, Optional),
+    ("--force-new-cluster is left in place", World::leave_force_flag, Optional),
+    ("a peer certificate is rejected", World::reject_certificate, Always),
 ];
 
 impl World {
@@ -103,12 +120,22 @@ impl World {
 
     /// Injects the faults of a random episode, checks the outcome, and leaves a healthy cluster.
     fn run_episode(&mut self) -> Result<(), String> {
-        let (name, episode) = *self.rng.pick(EPISODE_KINDS);
+        let (name, episode, autopilot) = *self.rng.pick(EPISODE_KINDS);
         let order = self.shuffle_machines();
+
+        let has_autopilot = autopilot == Always || (autopilot != Never && !self.rng.one_in(3));
+        if !has_autopilot {
+            self.count("episodes without autopilot");
+            self.restart_with_autopilot(false);
+            self.recover("a restart without autopilot")?;
+        }
 
         // Inject the faults.
         self.count(format!("episodes: {name}"));
         let mut expectation = episode(self, order)?;
+        if !has_autopilot && autopilot == ToRecover {
+            expectation = expectation.max(Expectation::Safety);
+        }
         self.count(format!("expected: {expectation:?}"));
         self.ledger.is_loss_excused |= expectation == Expectation::Preservation;
         let copies_before = self.intact_copies();
@@ -143,6 +170,10 @@ impl World {
             self.follow_advice()?;
         }
         self.reset_ledger();
+        if !self.has_autopilot {
+            self.restart_with_autopilot(true);
+            self.recover("a restart with autopilot")?;
+        }
         self.unmounted.clear();
         Ok(())
     }
@@ -199,7 +230,7 @@ impl World {
 
     /// Returns whether the machines are the three voters of one cluster, and have intact files, no
     /// dispute, and the right values.
-    fn is_healthy(&self) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
         let Some(first) = self.machines[0].process() else { return false };
 
         self.machines.iter().all(|machine| {
@@ -238,6 +269,7 @@ impl World {
     /// Stops requiring the writes of which no disk has a copy, after a member has reported a loss.
     pub(super) fn accept_loss(&mut self) {
         self.count("losses reported");
+        self.watcher.next = None;
         if !self.ledger.is_loss_excused {
             let copies = self.intact_copies();
             self.ledger.destroyed = self.ledger.required.iter().copied().collect();
@@ -254,6 +286,20 @@ impl World {
         self.cancel_calls();
     }
 
+    fn restart_with_autopilot(&mut self, has_autopilot: bool) {
+        self.stop_all();
+        self.set_autopilot(has_autopilot);
+        (0..MACHINES).for_each(|m| self.start_within(m, 1000));
+    }
+
+    /// Changes the flags with which all machines start from now on.
+    pub(super) fn set_autopilot(&mut self, has_autopilot: bool) {
+        self.has_autopilot = has_autopilot;
+        for machine in &mut self.machines {
+            machine.flags.autopilot = has_autopilot;
+        }
+    }
+
     /// Lets machine `m` start after a random delay of up to `max_delay_ms`.
     pub(super) fn start_within(&mut self, m: usize, max_delay_ms: u64) {
         let until_ms = self.now_ms + self.rng.below(max_delay_ms);
@@ -261,7 +307,7 @@ impl World {
     }
 
     /// Runs the cluster without machine `m`, so that it falls behind.
-    fn let_lag(&mut self, m: usize) -> Result<(), String> {
+    pub(super) fn let_lag(&mut self, m: usize) -> Result<(), String> {
         self.stop(m, Crash::Keep, NEVER);
         let duration_ms = 4000 + self.rng.below(6000);
         self.run_for(duration_ms)
@@ -279,6 +325,7 @@ impl World {
             let contents = Contents::of(process.member.applied()).expect("the cluster is healthy");
             self.ledger.required.retain(|serial| contents.revisions.contains_key(serial));
             self.cancel_calls();
+            self.watcher.next = None;
         }
         self.ledger.is_loss_excused = false;
         self.ledger.tampered = None;
@@ -297,6 +344,7 @@ impl World {
         }
 
         self.stop_all();
+        self.set_autopilot(true);
         match self.most_complete_machine() {
             Some(m) => self.force_new_cluster(m),
             None => {
@@ -333,6 +381,11 @@ impl World {
     /// if the members refuse, or a survivor has a wrong value that only the operator knows of.
     fn recover_in_one_command(&mut self) -> Result<bool, String> {
         let Some((chosen, survivors)) = self.assess_survivors() else { return Ok(false) };
+
+        // The others would not join the recovered cluster by themselves.
+        if !self.has_autopilot && survivors.len() > 1 {
+            return Ok(false);
+        }
 
         // A member with a damaged WAL runs, but cannot be recovered.
         let kept = self.required_writes_on(chosen.machine);
@@ -444,7 +497,6 @@ impl World {
         for other in 0..MACHINES {
             let flags = &mut self.machines[other].flags;
             flags.force_new_cluster = other == m;
-            flags.autopilot = true;
             if other != m {
                 flags.initial = None;
                 self.wipe(other);
@@ -593,7 +645,8 @@ impl World {
         let is_unaware_quorum = rolled_back > 0 && rolled_back + usize::from(is_one_lagging) > 1;
         // A machine whose flags name no peer cannot know that it had any.
         let starts_alone = self.machines.iter().any(|machine| machine.flags.restores);
-        let may_bootstrap_again = emptied == MACHINES || (emptied > 1 && starts_alone);
+        let awaits_all_peers = self.has_autopilot && !starts_alone;
+        let may_bootstrap_again = emptied == MACHINES || (emptied > 1 && !awaits_all_peers);
         if is_unaware_quorum || may_bootstrap_again {
             return Expectation::Preservation;
         }
@@ -626,13 +679,11 @@ impl World {
         self.stop(intact, Crash::Keep, self.now_ms + 10_000);
         self.damage_wal(damaged, false);
 
-        // Without autopilot, the member starts where Go etcd does. It would then also obey a
-        // `--force-new-cluster` that was left in place.
-        let flags = &mut self.machines[damaged].flags;
-        flags.autopilot = self.rng.one_in(2) || flags.force_new_cluster;
+        // Without autopilot, the member starts where Go etcd does.
+        self.machines[damaged].flags.autopilot &= self.rng.one_in(2);
         self.start_within(lagging, 1000);
         self.run_for(8000)?;
-        self.machines[damaged].flags.autopilot = true;
+        self.machines[damaged].flags.autopilot = self.has_autopilot;
         self.stop(damaged, Crash::Keep, self.now_ms);
         Ok(Expectation::Recovery)
     }
@@ -643,13 +694,7 @@ impl World {
         &mut self,
         order @ [damaged, unmounted, lagging]: [usize; 3],
     ) -> Result<Expectation, String> {
-        let flags = &self.machines[unmounted].flags;
-        let id = self.machines[unmounted].process().map(|p| p.member.identity());
-        let keeps_ids = flags.initial.as_ref().is_some_and(|initial| {
-            let identity = Identity { cluster_id: initial.cluster_id, member_id: initial.id };
-            initial.members.len() == MACHINES && Some(identity) == id && !flags.force_new_cluster
-        });
-        if !keeps_ids {
+        if !self.keeps_ids(unmounted) {
             return self.lose_entries(order);
         }
 
@@ -673,7 +718,7 @@ impl World {
 
         self.stop(unmounted, Crash::Keep, self.now_ms);
         self.mount(unmounted);
-        self.machines[unmounted].flags.autopilot = true;
+        self.machines[unmounted].flags.autopilot = self.has_autopilot;
         Ok(Expectation::Safety)
     }
 
@@ -792,8 +837,7 @@ impl World {
             self.restore(second, &backup, &machine::initial_cluster(second, MACHINES));
         }
 
-        let has_autopilot = self.rng.one_in(2);
-        if !has_autopilot {
+        if !self.has_autopilot || self.rng.one_in(4) {
             return self.start_without_autopilot(restored);
         }
 
@@ -822,9 +866,9 @@ impl World {
             return Err("an empty cluster has overwritten the restored member".into());
         }
 
-        // Restart all machines with autopilot.
+        // Restart all machines with their usual flags.
         for m in 0..MACHINES {
-            self.machines[m].flags.autopilot = true;
+            self.machines[m].flags.autopilot = self.has_autopilot;
             self.stop(m, Crash::Keep, self.now_ms);
         }
         Ok(if is_restored_first { Expectation::Recovery } else { Expectation::Preservation })
@@ -888,6 +932,22 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// The operator forces a new cluster, and leaves the flag. That member later misses writes, and
+    /// restarts while the others run, or before they do.
+    fn leave_force_flag(&mut self, [forced, a, b]: [usize; 3]) -> Result<Expectation, String> {
+        self.stop_all();
+        self.force_new_cluster(forced);
+        self.recover("--force-new-cluster")?;
+
+        (0..MACHINES).for_each(|m| self.protect(m));
+        self.let_lag(forced)?;
+        if self.rng.one_in(2) {
+            [a, b].into_iter().for_each(|m| self.stop(m, Crash::Lose, self.now_ms + 5000));
+        }
+        self.start_within(forced, 1000);
+        Ok(Expectation::Recovery)
     }
 
     /// Two machines lose their disks, and the operator makes the third a new cluster.

@@ -22,6 +22,11 @@ pub fn value(serial: u64) -> Bytes {
     format!("value-{serial:06}-{:x<120}", "").into()
 }
 
+/// Returns a watch of all keys.
+pub fn watch_all() -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest { key: "0".into(), range_end: ":".into(), ..Default::default() }
+}
+
 /// The writes in one member's state.
 #[derive(Debug, Default)]
 pub struct Contents {
@@ -84,7 +89,7 @@ impl Ledger {
         let required = required.filter(|serial| !self.destroyed.contains(serial));
         let missing = required.filter(|serial| !contents.revisions.contains_key(serial)).count();
         if missing > 0 && !self.is_loss_excused {
-            return Err(format!("a linearizable read lacks {missing} acknowledged writes"));
+            return Err(format!("{missing} acknowledged writes are missing"));
         }
         Ok(())
     }

@@ -171,7 +171,7 @@ impl Machine {
         let tuning = Tuning {
             scrub_interval_ms: Some(5000),
             autopilot: self.flags.autopilot.then_some(autopilot),
-            joins_by_itself: self.flags.autopilot,
+            joins_by_itself: self.flags.autopilot || self.flags.initial.is_none(),
             log_retention: match self.flags.catchup_entries {
                 5000 => member::LogRetention::ExtraSegments,
                 _ => member::LogRetention::Entries,

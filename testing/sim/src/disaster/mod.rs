@@ -1,4 +1,5 @@
-//! Simulates operator mistakes and correlated faults in a cluster of three machines with autopilot.
+//! Simulates operator mistakes and correlated faults in a cluster of three machines, with and
+//! without autopilot.
 //!
 //! The `cluster` simulation assumes that a member's disk holds what the member wrote. This one does
 //! not: disks are wiped, unmounted, rolled back, cloned, restored and damaged, on several machines
@@ -7,8 +8,9 @@
 //!
 //! A run is a series of *episodes*. Each injects some faults, lets the cluster run, and checks:
 //!
-//! * A linearizable read returns every acknowledged write, unless the faults have left no running
-//!   member with any evidence of it.
+//! * A linearizable read and a confirmed database snapshot have every acknowledged write, and a
+//!   watch misses none without an error. That holds unless a member has reported a loss, or the
+//!   faults have left no running member with any evidence of the write.
 //! * No member mixes two histories, and no healthy member is removed or outvoted.
 //! * Every acknowledged write that had an intact copy after the faults still has one.
 //! * The cluster recovers by itself where the documentation says so. Elsewhere it may refuse to
@@ -17,12 +19,16 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `machine` | a disk, flags, and a process that joins, repairs or runs |
-//! | `world` | time, the network and the clients |
+//! | `world` | time and the network |
+//! | `clients` | the requests, and the checks of their responses |
 //! | `faults` | what can happen to one machine's disk |
 //! | `episodes` | combinations of faults, and what each must lead to |
+//! | `empty_members` | episodes in which a member starts again without its data |
 //! | `procedures` | what operators do on purpose, as a separate kind of run |
 //! | `ledger` | the acknowledged writes, and the checks against them |
 
+mod clients;
+mod empty_members;
 mod episodes;
 mod faults;
 mod ledger;
@@ -53,6 +59,11 @@ pub const MUTANTS: &[&str] = &[
     "silenceCountsAsAbsence",
     "floorLoweredByQuorum",
     "emptyVoterVotes",
+    "anyLeaderFollowed",
+    "emptyMemberPublishes",
+    "leftoverForceObeyed",
+    "snapshotNotConfirmed",
+    "rewoundWatchKept",
 ];
 
 /// The mutants that [`run_procedure`] detects.

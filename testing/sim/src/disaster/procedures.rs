@@ -3,6 +3,9 @@
 //! It may stay down only if the procedure can leave two histories or an unusable directory, and a
 //! member reports that or has the files of two clusters.
 //!
+//! Clients must see every acknowledged write until the operator has changed the files of a second
+//! member, or has started Go etcd. Once the cluster is healthy again, they must see each later one.
+//!
 //! Go etcd is imitated by its effect on the files: while a member "runs Go", its side files do not
 //! change unless the operator replaces them, and the last commit of its database is not its own.
 //! Go etcd cannot tell histories apart, so they may mix once such a member has met another one.
@@ -15,7 +18,7 @@ use disk::{Crash, SimDisk};
 use driver::procedure::{ALL, CopiedFirst, Files, Implementation, Procedure, Step};
 use member::repair::{Order, OrderKind, RecoveryRole};
 use member::{Input, LogEnd, Wait};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// The contents of some files, by path.
@@ -99,6 +102,15 @@ fn needs_operator(machine: &Machine) -> bool {
         || LogEnd::of(status.last, status.lineage()) == LogEnd::Empty
 }
 
+/// Returns the member whose files `step` changes.
+fn changed_member(step: &Step) -> Option<usize> {
+    match *step {
+        Step::PutBack(m, _) | Step::RemoveSnap(m) | Step::Wipe(m) | Step::Restore(m, ..) => Some(m),
+        Step::CopyDatabase { to, .. } => Some(to),
+        _ => None,
+    }
+}
+
 impl World {
     pub fn run_procedure(mut self) -> Result<Report, String> {
         self.recover("the bootstrap")?;
@@ -127,23 +139,34 @@ impl World {
     }
 
     fn follow(&mut self, procedure: &Procedure, has_autopilot: bool) -> Result<(), String> {
-        self.ledger.is_loss_excused = true;
-        for machine in &mut self.machines {
-            machine.flags.autopilot = has_autopilot;
-        }
+        self.set_autopilot(has_autopilot);
 
+        // Parts of a directory may meet those of another history.
         let is_partial = |step: &Step| {
             matches!(
                 step,
                 Step::PutBack(_, Files::Database | Files::Wal) | Step::CopyDatabase { .. }
             )
         };
-        self.may_mix_histories = procedure.steps.iter().any(is_partial);
+        let steps = || procedure.steps.iter();
+        let has_one_history = !steps()
+            .any(|step| matches!(step, Step::Restore(..) | Step::Switch(..)))
+            && BTreeSet::from_iter(steps().filter_map(changed_member)).len() == 1;
+        self.may_mix_histories = steps().any(is_partial) && !has_one_history;
 
         let mut saved = ALL.map(|_| Saved::default());
-        for step in &procedure.steps {
+        let mut changed = BTreeSet::new();
+        for step in steps() {
             self.log(|| format!("operator: {step:?}"));
+            changed.extend(changed_member(step));
+            self.has_run_go |= matches!(step, Step::Switch(_, Implementation::Go));
+            self.ledger.is_loss_excused |= changed.len() > 1 || self.has_run_go;
             self.take_step(*step, &mut saved)?;
+
+            if *step == Step::Write && !self.has_run_go && self.is_healthy() {
+                changed.clear();
+                self.reset_ledger();
+            }
         }
 
         // As in Go etcd, a member on an old copy of its disk exits until the leader changes.
@@ -190,8 +213,8 @@ impl World {
     }
 
     /// Runs `etcdctl cluster resume`, and checks that the cluster then accepts writes.
-    fn resume(&mut self) -> Result<(), String> {
-        self.count("procedures that end with cluster resume");
+    pub(super) fn resume(&mut self) -> Result<(), String> {
+        self.count("waits ended with cluster resume");
         for process in self.machines.iter_mut().filter_map(Machine::process_mut) {
             let order = Order { member: process.member.identity(), kind: OrderKind::Resume };
             process.inbox.push(Input::Recovery { responder: 0, order: Some(order) });
@@ -200,7 +223,7 @@ impl World {
         self.await_write("after etcdctl cluster resume")
     }
 
-    fn await_write(&mut self, situation: &str) -> Result<(), String> {
+    pub(super) fn await_write(&mut self, situation: &str) -> Result<(), String> {
         let acknowledged = self.ledger.required.len();
         let deadline_ms = self.now_ms + 30_000;
 
@@ -231,7 +254,7 @@ impl World {
     fn take_step(&mut self, step: Step, saved: &mut [Saved; 3]) -> Result<(), String> {
         match step {
             Step::Write => {
-                self.run_for(4000)?;
+                self.run_for(6000)?;
                 self.may_mix_histories |= self.has_go_met_other_history(saved);
             }
             Step::Stop(m) => self.stop_gracefully(m),
@@ -257,7 +280,7 @@ impl World {
             Step::Force(m) => {
                 self.cancel_calls();
                 self.force_new_cluster(m);
-                self.ledger.is_loss_excused = true;
+                self.ledger.is_loss_excused = self.has_run_go;
             }
             Step::Switch(m, server) => self.switch(m, server, &mut saved[m]),
         }

@@ -1,24 +1,22 @@
-//! Time, the network and the clients. Each step lasts one raft tick. In it, every process handles
+//! Time and the network. Each step lasts one raft tick. In it, every process handles
 //! its inputs and finishes all its disk work, and its messages arrive for the next step.
 
 use super::Report;
-use super::ledger::{self, Contents, Ledger};
+use super::clients::{Pending, Watcher};
+use super::ledger::{Contents, Ledger};
 use super::machine::{
     self, Flags, MACHINES, Machine, Process, Repairing, Responder, State, TICK_MS, layout, url,
 };
 use crate::rng::Rng;
 use api::pb::etcdserverpb as pb;
 use api::raft::Message;
-use api::{ClusterId, Identity, LogIndex, MemberId, Revision};
+use api::{ClusterId, Identity, LogIndex, MemberId};
 use disk::{Crash, SimDisk};
 use member::incoming::SnapshotReceiver;
-use member::join::{Affiliation, ClusterView, Joiner, PeerState, PeerStates, Step};
+use member::join::{Affiliation, ClusterView, Joiner, PeerState, PeerStates, Step, has_started};
 use member::repair::{self, AcceptedOrder, Peers, Repair, RepairStep};
 use member::status::{DatabaseRequest, MemberStatus, PeerStatus};
-use member::{
-    BootConfig, Call, Fatal, InitialCluster, Input, Joined, Member, Output, Principal, Request,
-    Response,
-};
+use member::{BootConfig, Fatal, InitialCluster, Input, Joined, Member, Output};
 use std::collections::{BTreeMap, BTreeSet};
 use store::Applied;
 
@@ -28,17 +26,6 @@ const SALT: u64 = 0x6469_7361_7374_6572;
 const RESTART_DELAY_MS: u64 = 1000;
 /// Pause between two rounds of a repair.
 const REPAIR_ROUND_MS: u64 = 1000;
-
-/// A request that has been sent to a member.
-enum Pending {
-    Put(u64),
-    /// A linearizable read, with the number of writes that were acknowledged before it.
-    Read {
-        required: usize,
-    },
-    /// The request of this machine for the database of a member with this status.
-    Database(usize, Box<MemberStatus>),
-}
 
 pub struct World {
     pub rng: Rng,
@@ -60,8 +47,15 @@ pub struct World {
     pub may_mix_histories: bool,
     /// The member whose peer certificate the others reject. Only running members are affected.
     pub untrusted: Option<MemberId>,
-    calls: BTreeMap<Responder, Pending>,
-    next_serial: u64,
+    /// Whether a machine has run Go etcd, which makes none of the promises about watches.
+    pub has_run_go: bool,
+    /// Whether the operator's usual flags include `--autopilot`.
+    pub has_autopilot: bool,
+    /// The members that have had their cluster's data on disk.
+    have_had_data: BTreeSet<MemberId>,
+    pub watcher: Watcher,
+    pub calls: BTreeMap<Responder, Pending>,
+    pub next_serial: u64,
     pub report: Report,
     verbose: bool,
 }
@@ -105,6 +99,10 @@ impl World {
             forbids_repairs: false,
             may_mix_histories: false,
             untrusted: None,
+            has_run_go: false,
+            has_autopilot: true,
+            have_had_data: BTreeSet::new(),
+            watcher: Watcher::default(),
             calls: BTreeMap::new(),
             next_serial: 0,
             report: Report::new(),
@@ -131,7 +129,7 @@ impl World {
 
     fn step(&mut self) -> Result<(), String> {
         self.now_ms += TICK_MS;
-        self.send_request();
+        self.send_request()?;
 
         for m in 0..self.machines.len() {
             let result = match &self.machines[m].state {
@@ -155,7 +153,11 @@ impl World {
     }
 
     /// Handles the outcome of a step of machine `m`, as the server and its supervisor do.
-    fn handle_failure(&mut self, m: usize, result: Result<(), Failure>) -> Result<(), String> {
+    pub(super) fn handle_failure(
+        &mut self,
+        m: usize,
+        result: Result<(), Failure>,
+    ) -> Result<(), String> {
         let error = match result {
             Ok(()) => return Ok(()),
             Err(Failure::Check(text)) => return Err(format!("m{m}: {text}")),
@@ -230,7 +232,12 @@ impl World {
 
         // A machine with a WAL is already a member.
         if wal::exists(&disk, &layout().wal).map_err(Fatal::from)? {
-            let boot = machine.boot_config(self.now_ms, &mut self.rng);
+            let mut boot = machine.boot_config(self.now_ms, &mut self.rng);
+            if let Some((cluster_id, urls)) = boot.urls_to_probe() {
+                let peers = self.running_at(m, urls.into_iter().collect());
+                let mut clusters = peers.values().map(|peer| peer.provenance.identity.cluster_id);
+                boot.has_running_peer = clusters.any(|id| id == cluster_id);
+            }
             return self.boot(m, boot, Vec::new());
         }
 
@@ -249,7 +256,7 @@ impl World {
             initial: machine.flags.initial.clone(),
             affiliation: configured.map_or(Affiliation::Any, Affiliation::Configured),
             restores: machine.flags.restores,
-            may_replace: true,
+            may_replace: machine.flags.autopilot,
             max_learners: 1,
             ..Joiner::default()
         };
@@ -260,9 +267,25 @@ impl World {
 
     /// Starts machine `m` as a member of its `initial` cluster, which peers may have restored.
     fn join_without_autopilot(&mut self, m: usize, initial: InitialCluster) -> Result<(), Failure> {
+        // A machine whose flags name no peer cannot know that it had any.
+        if initial.members.len() == 1 {
+            self.ledger.is_loss_excused = true;
+            return self.join(m, initial, Joined::default());
+        }
+
+        // After this error, some operators pass `--initial-cluster-state=existing`.
+        let has_run = |member: &pb::Member| member.id == initial.id.0 && has_started(member);
+        if self.processes_in(initial.cluster_id).any(|peer| members_of(peer).iter().any(has_run)) {
+            if !self.rng.one_in(4) {
+                return Err(Fatal::Config("the member has already been bootstrapped".into()).into());
+            }
+
+            let joined = Joined { has_run: true, ..Joined::default() };
+            return self.join(m, InitialCluster { members: Vec::new(), ..initial }, joined);
+        }
+
         let urls = (0..MACHINES).map(url).collect();
         let statuses = Vec::from_iter(self.running_at(m, urls).into_values());
-
         match member::join::join_restored_peers(&initial, &statuses) {
             Some(joined) => self.join(m, InitialCluster { members: Vec::new(), ..initial }, joined),
             None => self.join(m, initial, Joined::default()),
@@ -304,7 +327,12 @@ impl World {
     ) -> Result<(), Failure> {
         check_terms(&member)?;
         member.promote_when_caught_up();
+
         let id = member.identity().member_id;
+        if !member.provenance().rights.began_empty() {
+            self.have_had_data.insert(id);
+        }
+
         self.log(|| {
             format!("m{m}: started as {id:x} of lineage {}", member.provenance().history.lineage)
         });
@@ -525,7 +553,7 @@ impl World {
     }
 
     /// Installs the `database` of `source` on machine `m`, if that still waits for it.
-    fn finish_repair(
+    pub(super) fn finish_repair(
         &mut self,
         m: usize,
         source: &MemberStatus,
@@ -667,7 +695,9 @@ impl World {
 
             if !effects.wal_tasks.is_empty() {
                 let synced = process.wal.execute_and_sync(effects.wal_tasks)?;
+                let has_data = synced.stored_rights.is_some_and(|rights| !rights.began_empty());
                 process.inbox.push(Input::WalSynced(Box::new(synced)));
+                self.have_had_data.extend(has_data.then_some(own.member_id));
             }
 
             for message in effects.messages {
@@ -684,7 +714,12 @@ impl World {
         if reported_losses(self.process(m)) > losses_before {
             self.accept_loss();
         }
-        Ok(())
+
+        let listed = self.process(m).member.applied().members().into_iter().filter(has_started);
+        match listed.map(|member| MemberId(member.id)).find(|id| !self.have_had_data.contains(id)) {
+            Some(id) => Err(format!("{id:x} is listed as having run before it has data").into()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the running members of a cluster.
@@ -701,7 +736,7 @@ impl World {
             .collect()
     }
 
-    fn process(&mut self, m: usize) -> &mut Process {
+    pub(super) fn process(&mut self, m: usize) -> &mut Process {
         self.machines[m].process_mut().expect("the member is running")
     }
 
@@ -758,83 +793,10 @@ impl World {
         };
         peers.filter_map(status).collect()
     }
-
-    // ---- Clients ----
-
-    fn register(&mut self, pending: Pending) -> Responder {
-        self.next_serial += 1;
-        self.calls.insert(self.next_serial, pending);
-        self.next_serial
-    }
-
-    /// Sends a put or a linearizable read to a random member that serves clients.
-    fn send_request(&mut self) {
-        let m = self.rng.below(MACHINES as u64) as usize;
-        if !self.machines[m].process().is_some_and(|process| process.is_serving) {
-            return;
-        }
-
-        let serial = self.next_serial;
-        let (pending, request) = if self.rng.one_in(5) {
-            let range = pb::RangeRequest { key: ledger::key(0), ..Default::default() };
-            (Pending::Read { required: self.ledger.required.len() }, Request::Range(range))
-        } else if self.is_writing {
-            let key = ledger::key(serial);
-            let value = ledger::value(serial);
-            (
-                Pending::Put(serial),
-                Request::Put(pb::PutRequest { key, value, ..Default::default() }),
-            )
-        } else {
-            return;
-        };
-
-        let call = Call::new(self.register(pending), Principal::Member, request, 1);
-        self.process(m).inbox.push(Input::Call(call));
-    }
-
-    /// Forgets the requests in progress, because the required writes are about to change.
-    pub fn cancel_calls(&mut self) {
-        self.calls.clear();
-    }
-
-    /// Handles an output of machine `m` that yields no input for it.
-    fn deliver(&mut self, m: usize, output: Output<Responder>) -> Result<(), Failure> {
-        let applied = self.process(m).member.applied().clone();
-
-        match output {
-            Output::Serving => self.process(m).is_serving = true,
-            Output::Reply { responder, result } => {
-                if let (Some(Pending::Put(serial)), Ok(Response::Put(response))) =
-                    (self.calls.remove(&responder), result)
-                {
-                    let header = response.header.expect("a response has a header");
-                    self.ledger.acknowledge(serial, Revision(header.revision));
-                }
-            }
-            Output::Read { responder, .. } => {
-                if let Some(Pending::Read { required }) = self.calls.remove(&responder) {
-                    let contents = Contents::of(&applied).map_err(Fatal::from)?;
-                    if !self.may_mix_histories {
-                        self.ledger.check_read(&contents, required)?;
-                    }
-                }
-            }
-            Output::Snapshot { responder, .. } => {
-                if let Some(Pending::Database(to, source)) = self.calls.remove(&responder) {
-                    let result = self.finish_repair(to, &source, &read_database(&applied)?);
-                    self.handle_failure(to, result)?;
-                }
-            }
-            Output::RaftLog(line) => self.log(|| format!("m{m}: {}", line.text)),
-            _ => {}
-        }
-        Ok(())
-    }
 }
 
 /// Why a step of a machine has ended early.
-enum Failure {
+pub enum Failure {
     /// The process exits.
     Fatal(Fatal),
     /// A check has failed, which ends the run.

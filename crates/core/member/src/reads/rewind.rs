@@ -23,6 +23,10 @@ const SUFFICIENT_BUMP: i64 = 1_000_000_000;
 
 /// Marks a newly opened `store` as rewound if a history begins with it at an old revision.
 pub fn mark(store: &mut Store, provenance: &Provenance) {
+    if failpoint::mutant!("rewoundWatchKept") {
+        return;
+    }
+
     let forced_at = provenance.history.forced_at;
     if forced_at > LogIndex(0) && forced_at >= store.consistent_index() {
         store.set_rewound(true);

@@ -114,6 +114,10 @@ impl<T> Member<T> {
                 self.writer.request_defragment(responder);
                 Ok(())
             }
+            Request::Snapshot(_) if failpoint::mutant!("snapshotNotConfirmed") => {
+                self.writer.request_db_snapshot(responder, true);
+                Ok(())
+            }
             Request::Snapshot(_) => self.read(responder, principal, request),
             Request::Hash(_) | Request::HashKv(_) => self.read_now(responder, principal, request),
             Request::MoveLeader(r) => self.move_leader(responder, MemberId(r.target_id)),
