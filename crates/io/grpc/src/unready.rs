@@ -7,13 +7,11 @@
 
 use crate::Protocols;
 use crate::frames::{FRAME_HEADER_LEN, PREFACE};
-use bytes::{BufMut as _, Bytes};
+use bytes::BufMut as _;
 use oxetcd_net::{BoxedIo, DIAGNOSIS_PROTOCOL, DIAGNOSIS_WINDOW_BYTES};
-use std::io::{self, IoSlice};
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::io::Cursor;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -93,7 +91,9 @@ impl Gate {
             }
             () = tokio::time::sleep(HOLD_MAX) => return None,
         }
-        Some(Box::new(Replay { received: received.into(), io }))
+
+        let (reader, writer) = tokio::io::split(io);
+        Some(Box::new(tokio::io::join(Cursor::new(received).chain(reader), writer)))
     }
 }
 
@@ -110,58 +110,6 @@ fn may_pass(received: &[u8]) -> bool {
     settings
         .iter()
         .any(|s| s[..2] == WINDOW_SETTING && s[2..] == DIAGNOSIS_WINDOW_BYTES.to_be_bytes())
-}
-
-/// A stream whose first bytes have already been read.
-struct Replay {
-    received: Bytes,
-    io: BoxedIo,
-}
-
-impl AsyncRead for Replay {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if self.received.is_empty() {
-            return Pin::new(&mut self.io).poll_read(cx, buffer);
-        }
-
-        let len = self.received.len().min(buffer.remaining());
-        buffer.put_slice(&self.received.split_to(len));
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Replay {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(cx, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_shutdown(cx)
-    }
 }
 
 #[cfg(test)]

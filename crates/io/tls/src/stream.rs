@@ -30,11 +30,11 @@ impl<T> Stream<T> {
     /// Wraps a connection whose handshake with the files of `store` has yielded `details`.
     pub(crate) fn new(inner: T, store: &CertStore, details: VerifyDetails) -> Stream<T> {
         let list = store.settings().crl.clone();
-        let Some(certificate) = details.peer_cert.filter(|_| !list.is_empty()) else {
-            return Stream { inner, revocation: Revocation::Impossible };
+        let name = match details.peer_cert {
+            Some(certificate) if !list.is_empty() => certificate.names.primary().to_owned(),
+            _ => return Stream { inner, revocation: Revocation::Impossible },
         };
 
-        let name = certificate.names.primary().to_owned();
         let revoked = store.revocation(details.serials);
         let logged = async move {
             let error = revoked.await;
