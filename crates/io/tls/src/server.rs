@@ -13,6 +13,7 @@ use rustls::ServerConfig;
 use rustls::server::{Accepted, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
 use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -31,7 +32,8 @@ pub type ServerStream<S> = Stream<tokio_rustls::server::TlsStream<MaskedStream<S
 
 /// A connection whose ClientHello has been read, but not responded to.
 pub struct Hello<S> {
-    accepted: Accepted,
+    /// Boxed, because each future that this is passed through keeps room for a copy.
+    accepted: Box<Accepted>,
     stream: MaskedStream<S>,
     deadline: Instant,
 }
@@ -42,7 +44,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Hello<S> {
     ///
     /// # Errors
     /// Fails like [`Server::handshake`].
-    #[expect(clippy::result_large_err, reason = "the message is larger than the error")]
+    #[expect(clippy::result_large_err, reason = "it returns once for each connection")]
     pub async fn read(
         stream: S,
         limiter: &HandshakeLimiter,
@@ -54,8 +56,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Hello<S> {
             first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))?
         };
 
-        match before(deadline, reading).await {
-            Ok((accepted, stream)) => Ok(Hello { accepted, stream, deadline }),
+        match before(deadline, pin!(reading)).await {
+            Ok((accepted, stream)) => Ok(Hello { accepted: Box::new(accepted), stream, deadline }),
             Err(e) => Err(Rejected::during_handshake(&e, String::new(), VerifyDetails::default())),
         }
     }
@@ -207,9 +209,10 @@ impl Server {
         let responding = async {
             self.store.refresh().await.map_err(io::Error::other)?;
             let config = self.config(&report, stream.is_masked()).map_err(io::Error::other)?;
-            limiter.run(StartHandshake::from_parts(accepted, stream).into_stream(config)).await
+            let steps = pin!(StartHandshake::from_parts(*accepted, stream).into_stream(config));
+            limiter.run(steps).await
         };
-        let mut encrypted = match before(deadline, responding).await {
+        let mut encrypted = match before(deadline, pin!(responding)).await {
             Ok(encrypted) => encrypted,
             Err(e) => return Err(Rejected::during_handshake(&e, server_name, report.take())),
         };
@@ -225,7 +228,11 @@ impl Server {
     }
 }
 
-async fn before<T>(deadline: Instant, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+/// Awaits `work` until `deadline`. It is pinned, because this future would otherwise hold it twice.
+async fn before<T>(
+    deadline: Instant,
+    work: Pin<&mut impl Future<Output = io::Result<T>>>,
+) -> io::Result<T> {
     timeout_at(deadline, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
