@@ -7,7 +7,7 @@
 //! * The leader does by accepting the request.
 //! * The requester does by accepting the response, which it ignores in a later term. With three
 //!   voters, a follower's read therefore needs no heartbeat
-//!   (`docs/internals/read.md`).
+//!   (`docs/internals/read.md`). One that may have forgotten a term sets `reject` to opt out.
 //! * Any voter does by responding to a heartbeat that was sent after the request arrived.
 //!
 //! The quorum is computed from the leader's voters when the read is released. A member whose
@@ -72,8 +72,8 @@ impl ReadOnly {
             self.confirmed.insert(request.from, self.newest);
         }
 
-        let mut requester =
-            if voters.contains(request.from) { request.from } else { MemberId::NONE };
+        let can_confirm = voters.contains(request.from) && !request.reject;
+        let mut requester = if can_confirm { request.from } else { MemberId::NONE };
         let other_voter = || voters.ids().into_iter().find(|id| *id != leader).unwrap_or(leader);
         if failpoint::mutant!("nonVoterConfirmsOwnRead") {
             requester = if requester == MemberId::NONE { other_voter() } else { requester };

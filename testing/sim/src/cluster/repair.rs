@@ -108,7 +108,8 @@ impl World {
     pub(super) fn fetch_view(&mut self, id: u64, peer: MemberId) {
         let is_reachable = !self.net.is_cut(id, peer.0) && !self.net.is_cut(peer.0, id);
         let process = self.nodes.get(&peer.0).and_then(|node| node.process.as_ref());
-        let view = process.filter(|_| is_reachable).map(|process| process.member.peer_view());
+        let view =
+            if is_reachable { process.map(|process| process.member.peer_view()) } else { None };
 
         let delay = self.rng.below(20_000);
         let packet = Packet::Local(self.nodes[&id].incarnation, Input::View(peer, view));

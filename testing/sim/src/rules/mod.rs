@@ -2,9 +2,9 @@
 //! Stateright.
 //!
 //! The former call the production types `History`, `Floor`, `Rights`, `Evidence` and `Restart`.
-//! Raft is abstract: an election or a replication between two members is one step, and any member may be
-//! left out of any step, which covers crashes and partitions. The model of [`reads`] runs the real
-//! raft nodes instead.
+//! Raft is abstract: an election or a replication between two members is one step, and any member
+//! may be left out of any step, which covers crashes and partitions. The model of [`reads`] runs
+//! the real raft nodes instead.
 
 mod backups;
 mod disputes;

@@ -14,7 +14,8 @@ pub enum Rights {
     Full,
     /// The member began with an empty log, and no leader has caught it up yet.
     Unproven,
-    /// The same, and a peer lists it as having run. It may have forgotten what it acknowledged.
+    /// The member began empty, although a peer lists it as having run. It may have forgotten what
+    /// it acknowledged.
     Forgotten,
     /// The member is alone, but this leader of a cluster with the same ID has called it.
     Called(MemberId),
@@ -35,8 +36,10 @@ pub struct PeerView {
 /// Returns whether every quorum includes `member`, so that its log has every committed entry. The
 /// others may have committed an unapplied membership change, and then have a quorum of their own.
 pub fn is_in_every_quorum(member: MemberId, voters: &[MemberId], has_unapplied: bool) -> bool {
-    let is_settled = !has_unapplied || failpoint::mutant!("unappliedChangeIgnored");
-    voters.contains(&member) && voters.len() <= 2 && is_settled
+    if failpoint::mutant!("unappliedChangeIgnored") && has_unapplied {
+        return is_in_every_quorum(member, voters, false);
+    }
+    voters.contains(&member) && voters.len() <= 2 && !has_unapplied
 }
 
 impl Rights {
@@ -73,8 +76,12 @@ impl Rights {
     /// Learns from the `view` of `peer` whether `member`, which began empty, has run before.
     /// Returns whether it may vote for that peer, or follow it.
     pub fn review(&mut self, member: MemberId, peer: MemberId, view: &PeerView) -> bool {
+        if failpoint::mutant!("emptyVoterVotes") {
+            return true;
+        }
+
         let has_run = view.members.iter().any(|m| m.id == member.0 && has_started(m));
-        if has_run && *self == Rights::Unproven && !failpoint::mutant!("emptyVoterVotes") {
+        if has_run && *self == Rights::Unproven {
             self.change_to(Rights::Forgotten);
         }
 

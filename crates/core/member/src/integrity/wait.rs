@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `Entries` | a voter with the entries answers, or all voters have answered |
 //! | `Forgotten` | the others elect a leader, which catches this member up |
+//! | `Unchecked` | the same, or that peer's port responds |
 //! | `Called` | the other leader is silent after a restart, or after only a few calls |
 //! | `Recovered` | that peer belongs to this cluster again |
 //!
@@ -35,6 +36,8 @@ pub enum Wait {
     Entries,
     /// See [`Rights::Forgotten`].
     Forgotten,
+    /// The member is [`Rights::Unproven`], and cannot fetch this candidate's member list.
+    Unchecked(MemberId),
     /// See [`Rights::Called`].
     Called(MemberId),
     /// See [`Rights::Recovered`].
@@ -60,6 +63,11 @@ impl std::fmt::Display for Wait {
                 "this member has run before but started without its data, so it helps to elect no \
                  leader; check that its volume is mounted, and start the other members. If too \
                  few of them still have their data, run etcdctl cluster resume",
+            ),
+            Wait::Unchecked(peer) => write!(
+                f,
+                "this member has no data yet, and cannot ask member {peer:x} whether it has run \
+                 before; check the network to that member's peer URL, or run etcdctl cluster resume"
             ),
             Wait::Called(leader) => write!(
                 f,
@@ -151,8 +159,11 @@ impl<T> Member<T> {
         match *rights {
             Rights::Called(leader) => Some(Wait::Called(leader)),
             Rights::Recovered(peer) => Some(Wait::Recovered(peer)),
-            _ if !self.is_leaderless() || self.probation.is_called(context!(self)) => None,
+            _ if !self.is_leaderless() => None,
             Rights::Forgotten => Some(Wait::Forgotten),
+            Rights::Unproven if let Some(peer) = self.probation.unreachable => {
+                Some(Wait::Unchecked(peer))
+            }
             _ => (self.best_voter_log() < floor.position()).then_some(Wait::Entries),
         }
     }
@@ -289,7 +300,7 @@ impl<T> Member<T> {
 
     /// Changes and saves the voting rights.
     pub(crate) fn set_rights(&mut self, rights: Rights) {
-        if rights.is_fenced() && failpoint::mutant!("rivalIgnored") {
+        if failpoint::mutant!("rivalIgnored") && rights.is_fenced() {
             return;
         }
 
@@ -409,7 +420,7 @@ impl<T> Member<T> {
         match wait {
             Wait::Entries => {}
             Wait::Called(peer) | Wait::Recovered(peer) => self.set_rights(Rights::Overridden(peer)),
-            Wait::Forgotten => {
+            Wait::Forgotten | Wait::Unchecked(_) => {
                 // Two empty members must not outvote the one that has data.
                 self.provenance_state.provenance.floor.raise(best_log);
                 self.set_rights(Rights::Full);

@@ -78,7 +78,7 @@ pub struct WalSynced {
     /// A raft snapshot from the leader that is now durable in the WAL. Its database must be
     /// installed before the local raft node processes `msgs_after_append`.
     pub received_snapshot: Option<SnapshotMetadata>,
-    /// The voting rights in the last `WalTask::Provenance`.
+    /// The voting rights in the provenance, if one has been saved.
     pub stored_rights: Option<crate::Rights>,
     /// Whether a `WalTask::Retire` has taken its segment out of use.
     pub has_retired_segment: bool,
@@ -171,7 +171,6 @@ impl WalWriter {
 
                 // The WAL comes first, so that a copy of it never names an outdated lineage.
                 self.wal.set_lineage(provenance.history.lineage)?;
-                self.result.stored_rights = Some(provenance.rights);
                 self.unsaved_provenance = Some(provenance);
                 self.try_save_provenance()
             }
@@ -229,6 +228,7 @@ impl WalWriter {
     fn save_provenance(&mut self) -> std::io::Result<()> {
         if let Some(provenance) = &self.unsaved_provenance {
             provenance.save(&self.disk, &self.layout)?;
+            self.result.stored_rights = Some(provenance.rights);
             self.unsaved_provenance = None;
         }
         Ok(())

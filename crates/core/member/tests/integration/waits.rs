@@ -96,7 +96,18 @@ fn append(driver: &mut Driver, term: u64) {
         entries: vec![Entry { term: Term(term), index: last.index + 1, ..Entry::default() }],
         ..from_leader(MessageType::MsgApp, term)
     }));
+    driver.run();
+    confirm_leader(driver, term, last.index + 1);
     lasting_wait(driver);
+}
+
+/// Responds to the member's latest request for a read index.
+fn confirm_leader(driver: &mut Driver, term: u64, index: LogIndex) {
+    let request = driver.messages.iter().rfind(|m| m.kind == MessageType::MsgReadIndex).unwrap();
+    assert!(request.reject, "the member must not count as a confirmation");
+
+    let response = from_leader(MessageType::MsgReadIndexResp, term);
+    driver.handle(Input::raft(Message { index, entries: request.entries.clone(), ..response }));
 }
 
 /// Runs `etcdctl cluster resume`, and returns whether it has succeeded.
@@ -130,9 +141,11 @@ fn empty_member_votes_for_no_candidate_whose_member_list_it_cannot_fetch() {
     let mut driver = boot(&[1, 2, 3]);
     let view = driver.peer_view.take();
     assert!(!grants_pre_vote(&mut driver, 9));
+    assert_eq!(lasting_wait(&mut driver), Some(Wait::Unchecked(MemberId(2))));
 
     driver.peer_view = view;
     assert!(grants_pre_vote(&mut driver, 9));
+    assert_eq!(driver.member.wait(), None);
 }
 
 #[test]
@@ -167,17 +180,19 @@ fn resumed_member_votes_only_for_the_best_running_log() {
 }
 
 #[test]
-fn wiped_member_follows_a_leader_that_keeps_its_quorum_without_it() {
+fn wiped_member_follows_a_leader_only_once_a_quorum_has_confirmed_it() {
     let mut driver = boot(&[1, 2, 3]);
     driver.peer_view = Some(view_with_all_started());
-
-    for elapsed_ms in (0..=3000).step_by(TICK_MS as usize) {
-        assert_eq!(driver.member.leader(), MemberId::NONE, "after {elapsed_ms} ms");
+    let follows = |driver: &mut Driver| {
         driver.handle(Input::raft(from_leader(MessageType::MsgHeartbeat, 2)));
         driver.advance(TICK_MS);
-        assert_eq!(driver.member.wait(), None, "after {elapsed_ms} ms");
-    }
-    assert_eq!(driver.member.leader(), MemberId(2));
+        driver.member.leader() == MemberId(2)
+    };
+
+    assert!(!(0..100).any(|_| follows(&mut driver)));
+    confirm_leader(&mut driver, 2, LogIndex(9));
+    assert!(follows(&mut driver));
+    assert_eq!(driver.member.provenance().rights, member::Rights::Forgotten);
 }
 
 #[test]

@@ -17,6 +17,10 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+/// Timeout for fetching a peer's view. It exceeds those of raft's own connections, because an
+/// election can depend on it.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(10);
+
 #[derive(Debug)]
 enum Job {
     /// Forward a client request to the leader.
@@ -50,7 +54,8 @@ impl Forwarder {
             .enable_all()
             .build()
             .map_err(|e| Fatal::Io(format!("cannot start the forwarder: {e}")))?;
-        let sender = Sender { cluster, client: new_client(connector), inbox };
+        let view_client = PeerClient::new(connector.clone(), VIEW_TIMEOUT, VIEW_TIMEOUT);
+        let sender = Sender { cluster, client: new_client(connector), view_client, inbox };
 
         spawn("forwarder", move || runtime.block_on(sender.run(queue)))?;
         Ok(Forwarder { jobs })
@@ -211,6 +216,7 @@ async fn first_view(client: &PeerClient, urls: &[Url]) -> Option<PeerView> {
 pub struct Sender {
     pub cluster: DialedMembers,
     pub client: PeerClient,
+    view_client: PeerClient,
     inbox: Inbox,
 }
 
@@ -237,7 +243,7 @@ impl Sender {
                 }
                 Job::View(peer, urls) => {
                     tokio::spawn(async move {
-                        this.send(Input::View(peer, first_view(&this.client, &urls).await));
+                        this.send(Input::View(peer, first_view(&this.view_client, &urls).await));
                     });
                 }
                 Job::Versions => {

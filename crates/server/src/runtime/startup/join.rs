@@ -30,6 +30,7 @@ use client::dns;
 use member::moves::PeerFlags;
 use member::{Action, InitialCluster, InitialMember, Joined, Member};
 use rafthttp::{Connector, MemberInfo};
+use remote_cluster::RemoteCluster;
 use remote_peers::RemotePeers;
 use std::sync::Arc;
 
@@ -255,7 +256,10 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
     peers.check_versions(&cluster, id)?;
     cluster.check_learners(config)?;
 
-    let has_run = cluster.has_run(id);
+    // The peer that responded first may lag.
+    let lists_as_run =
+        |(_, other, _): &(_, RemoteCluster, _)| other.id == cluster.id && other.has_run(id);
+    let has_run = cluster.has_run(id) || peers.query_all().iter().any(lists_as_run);
     if has_run {
         tracing::warn!(
             "local-member-id" = format!("{id:x}"),

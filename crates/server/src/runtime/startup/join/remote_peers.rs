@@ -66,7 +66,7 @@ impl<'a> RemotePeers<'a> {
         PeerClient::new(self.connector.clone(), dial_timeout, timeout)
     }
 
-    /// Returns the position of each URL that responds, with its cluster and, from oxetcd, its status.
+    /// Returns the position of each URL that responds, with its cluster and any status.
     pub fn query_all(&self) -> Vec<(usize, RemoteCluster, Option<MemberStatus>)> {
         let client = self.client(BOOTSTRAP_DIAL_TIMEOUT, MEMBERS_TIMEOUT);
         let mut tasks = JoinSet::new();
