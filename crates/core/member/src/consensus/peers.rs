@@ -6,6 +6,7 @@
 
 use super::apply::PreparedEntry;
 use crate::context::context;
+use crate::join::has_started;
 use crate::lifecycle::phase::Phase;
 use crate::requests::refusal::is_refusal;
 use crate::storage::wal_writer;
@@ -355,11 +356,12 @@ impl<T> Member<T> {
 
     /// Returns whether this member, which has just started, may serve clients before it has caught
     /// up. Only a replica may, and only with data that it has had. Its own client URLs prove that,
-    /// because they follow all earlier entries, such as the one that enables auth.
+    /// because they follow all earlier entries, such as the one that enables auth. Those of a wiped
+    /// replica's former run do not.
     pub fn serves_old_data(&self) -> bool {
         let members = self.applied.members();
-        let own = members.iter().find(|member| member.id == self.member_id.0);
-        self.is_replica() && own.is_some_and(|own| !own.client_ur_ls.is_empty())
+        let is_listed = members.iter().any(|m| m.id == self.member_id.0 && has_started(m));
+        self.is_replica() && is_listed && !self.provenance().rights.began_empty()
     }
 
     /// Returns whether the published state can serve linearizable reads without ReadIndex: this
