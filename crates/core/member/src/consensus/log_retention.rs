@@ -156,9 +156,10 @@ impl<T> Member<T> {
         // A conf change is applied only when it is durable, so none lies between the two indexes.
         let index = self.applied.index().min(self.raft.stable_index()?);
 
-        let has_v2_entries = (storage.first_index()..index).contains(&self.versions.last_v2_index);
+        let has_withheld_entries =
+            (storage.first_index()..index).contains(&self.versions.last_withheld_index);
         let due_index = storage.snapshot().metadata.index + self.config.release_entries;
-        if index < due_index && !is_too_large && !has_v2_entries {
+        if index < due_index && !is_too_large && !has_withheld_entries {
             return None;
         }
 
@@ -179,14 +180,14 @@ impl<T> Member<T> {
     ) -> LogIndex {
         let storage = self.raft.storage();
 
-        // These entries are worth less than a database snapshot, or have the v2 format.
+        // These entries are worth less than a database snapshot, or must not be sent.
         let max_bytes = match self.config.tuning.log_retention {
             LogRetention::Entries => 0,
             LogRetention::ExistingSegments | LogRetention::ExtraSegments => self.db_bytes(),
         };
         let beyond_catchup = index.saturating_sub(self.config.catchup_entries);
         let mut unwanted = oldest_excess(storage, max_bytes, 0).min(beyond_catchup);
-        unwanted = unwanted.max(self.versions.last_v2_index.min(index));
+        unwanted = unwanted.max(self.versions.last_withheld_index.min(index));
         if let Some(first) = first_after_transfer {
             unwanted = unwanted.min(first - 1);
         }

@@ -96,6 +96,8 @@ impl<'a> DataFiles<'a> {
 
         let mut provenance = self.new_provenance(self.put_back_lineage());
         provenance.history.former_lineage = self.wal_lineage;
+        // A damaged file may have said so.
+        provenance.is_forced = disk.exists(&layout.provenance()).unwrap_or(true);
 
         // The latest repair has a second copy of the vote floor.
         let latest = repair::kept_files(disk, layout)?.pop();
@@ -131,6 +133,7 @@ impl<'a> DataFiles<'a> {
             let lineage = if by_lineage == Relation::Same { Lineage::UNKNOWN } else { put_back };
             let mut new = self.new_provenance(lineage);
             new.evidence.backend = provenance.evidence.backend + 1;
+            new.is_forced = provenance.is_forced;
             return (new, Fit::Other);
         }
 

@@ -229,7 +229,10 @@ pub(super) fn assemble<T>(
 
     member.update_vote_floor();
 
-    // Queue the work that the files call for.
+    // Queue the work that the files call for. Only the database tells a new member of a rewind.
+    if member.applied.is_rewound() {
+        member.versions.last_withheld_index = member.provenance().history.forced_at;
+    }
     if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
         member.snapshot_v2_entries(cluster);
     }

@@ -95,13 +95,14 @@ pub(super) fn inspect(boot: &BootConfig, quarantine: Option<Restart>) -> Result<
     // A flag that was left in place would split this member off the cluster that it has grown.
     // Agents for two machines repeat it on purpose, and then it loses nothing.
     let has_autopilot = boot.member.tuning.autopilot.is_some();
-    let is_repeated = provenance.is_forced && doubt != Doubt::Undone;
+    let mut is_repeated = provenance.is_forced && doubt != Doubt::Undone;
+    if failpoint::mutant!("leftoverForceObeyed") {
+        is_repeated = false;
+    }
     let is_intact = (backend, log) == (Backend::Matches, Log::Intact) && quarantine.is_none();
     let may_repeat = is_intact && !has_autopilot && !boot.has_running_peer;
     let is_forced = boot.force_new_cluster.is_some()
-        && (!is_repeated
-            || failpoint::mutant!("leftoverForceObeyed")
-            || (may_repeat && files.has_every_commit(&provenance)?));
+        && (!is_repeated || (may_repeat && files.may_force_again(&provenance)?));
 
     let facts = Facts { backend, log, doubt, is_sole_voter, is_forced, has_autopilot };
     Ok(Inspection { facts, files, loss, stored, provenance, fit, quarantine })
@@ -134,8 +135,9 @@ impl EtcdFiles {
         self.replay.last_position(&self.snapshot)
     }
 
-    /// Returns whether no entry can have been committed that the log lacks.
-    fn has_every_commit(&self, provenance: &Provenance) -> Result<bool, Fatal> {
+    /// Returns whether this member has forced the cluster, and no entry can have been committed
+    /// that its log lacks. A peer that has merely joined with the flag must not force a second one.
+    fn may_force_again(&self, provenance: &Provenance) -> Result<bool, Fatal> {
         let Some(store) = &self.store else { return Ok(false) };
         let mut members = MemberSet::new(store.conf_state());
         let mut has_unapplied_change = false;
@@ -148,7 +150,8 @@ impl EtcdFiles {
         }
 
         let voters = members.conf_state().voters;
-        let remembers = !provenance.rights.began_empty() && self.last() >= provenance.floor.lost();
+        let has_forced = provenance.history.forced_at > LogIndex(0);
+        let remembers = has_forced && self.last() >= provenance.floor.lost();
         Ok(remembers && is_in_every_quorum(self.identity.member_id, &voters, has_unapplied_change))
     }
 

@@ -32,9 +32,9 @@ pub struct Versions {
     next_warning_ms: u64,
     /// Whether to check the storage version the next time that the store is idle.
     storage_check_due: bool,
-    /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are
-    /// dropped from the raft log so that peers do not receive them.
-    pub(crate) last_v2_index: LogIndex,
+    /// Index of the last entry that peers must get as part of a database snapshot, and that is
+    /// therefore dropped from the raft log: one in etcd 3.5's v2 format, or a forced one.
+    pub(crate) last_withheld_index: LogIndex,
 }
 
 /// What [`Versions`] wants the member to do.
@@ -267,7 +267,7 @@ impl<T> Member<T> {
         let entries = storage.entries(storage.first_index(), storage.last_index() + 1, u64::MAX);
         if let Some(last) = entries.iter().rfind(|entry| store::is_v2(entry)) {
             self.raft_snapshots.force();
-            self.versions.last_v2_index = last.index;
+            self.versions.last_withheld_index = last.index.max(self.versions.last_withheld_index);
             self.out.push(Output::Note(format!(
                 "raft log has v2 entries from etcd 3.5 up to index {}; forcing a snapshot",
                 last.index

@@ -106,7 +106,7 @@ fn force_new_cluster_keeps_ids_and_survives_crashes() {
 /// `is_committed`. Returns the disk after a power failure.
 fn force_and_grow(voters: &[u64], is_committed: bool) -> SimDisk {
     let disk = disk();
-    drop(boot(&disk, initial_cluster(&[1, 2, 3]), false));
+    let _ = boot(&disk, initial_cluster(&[1, 2, 3]), false);
     boot(&disk, initial_cluster(&[1, 2, 3]), true).stop();
 
     let shared = disk.shared();
@@ -163,14 +163,38 @@ fn force_flag_acts_again_after_a_start_without_it() {
 }
 
 #[test]
-fn force_flag_that_was_left_on_a_wiped_member_of_a_pair_is_ignored() {
+fn force_flag_with_which_a_member_has_joined_a_pair_is_ignored() {
     let disk = disk();
-    for _ in 0..2 {
-        let driver = boot(&disk, initial_cluster(&[1, 2]), true);
-        assert_eq!(driver.member.applied().members().len(), 2);
-        drop(driver);
-        crash(&disk);
-    }
+    let mut driver = boot(&disk, initial_cluster(&[1, 2]), true);
+    let entry = Entry { term: Term(2), index: LogIndex(3), ..Entry::default() };
+    driver.handle(Input::raft(append_after_bootstrap(2, vec![entry])));
+    driver.run();
+    drop(driver);
+    crash(&disk);
+
+    let driver = boot(&disk, initial_cluster(&[1, 2]), true);
+    assert_eq!(driver.member.applied().members().len(), 2);
+}
+
+#[test]
+fn force_flag_is_ignored_if_the_record_of_the_previous_start_is_damaged() {
+    let disk = force_and_grow(&[8, 9], true);
+    assert!(disk.corrupt(Path::new("/data/member/provenance"), 5, 1));
+
+    let driver = boot(&disk, initial_cluster(&[1, 2, 3]), true);
+    assert_eq!(driver.member.applied().members().len(), 3);
+}
+
+#[test]
+fn member_that_joins_a_forced_cluster_gets_its_database_with_the_rewound_mark() {
+    let disk = disk();
+    let _ = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+    crash(&disk);
+
+    let mut driver = boot(&disk, initial_cluster(&[1, 2, 3]), true);
+    driver.advance(1000);
+    assert!(driver.member.applied().is_rewound());
+    assert!(driver.member.raft().storage().first_index() > LogIndex(1));
 }
 
 /// Entries from the leader may have been acknowledged to clients, even if the local WAL does not
