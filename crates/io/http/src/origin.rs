@@ -21,8 +21,7 @@ pub(crate) fn check<B>(
 ) -> Result<(), String> {
     let header = |name| Some(String::from_utf8_lossy(request.headers().get(name)?.as_bytes()));
     let origin = header(ORIGIN).unwrap_or_default();
-    let is_listed = config.cors.iter().any(|listed| listed == "*" || *listed == origin);
-    if origin.is_empty() || is_listed {
+    if origin.is_empty() || config.lists_origin(&origin) {
         return Ok(());
     }
 
@@ -48,7 +47,7 @@ pub(crate) fn check<B>(
     let is_local = conn.local.is_some_and(|local| local.ip().is_loopback());
     if is_local && !conn.is_encrypted && !is_own {
         return Err(format!(
-            "etcd refused a web request for the unknown host {}; add it to --host-whitelist",
+            "etcd refused a web request for the unknown host {}; add it to --host-whitelist, beside *",
             gocompat::quote(name)
         ));
     }
@@ -69,7 +68,7 @@ mod tests {
 
     fn passes(conn: &ConnectionInfo, origin: &str, host: &str) -> bool {
         let config = HttpConfig {
-            cors: vec!["https://listed.example:8000".into()],
+            cors: vec!["https://listed.example:8000".into(), "https://app.example:443".into()],
             host_whitelist: vec!["*".into(), "alias.example".into()],
             advertised_hosts: vec!["etcd.example".into()],
             ..HttpConfig::default()
@@ -99,6 +98,7 @@ mod tests {
             "http://[::1]:3000",
             "http://DB.example:2379",
             "https://listed.example:8000",
+            "https://app.example",
         ] {
             assert!(passes(&conn, origin, "db.example:2379"), "{origin}");
         }
@@ -114,6 +114,7 @@ mod tests {
             "http://notlocalhost",
             "http://127.0.0.1.other.example",
             "http://listed.example:8000",
+            "http://app.example",
         ] {
             assert!(!passes(&conn, origin, "db.example:2379"), "{origin}");
         }

@@ -69,10 +69,15 @@ impl HttpConfig {
         }
 
         let origin = headers.get(ORIGIN)?;
-        if !HttpConfig::is_allowed(&self.cors, origin.to_str().ok()?) {
-            return None;
-        }
-        Some(origin.clone())
+        self.lists_origin(origin.to_str().ok()?).then(|| origin.clone())
+    }
+
+    /// Returns whether `--cors` names `origin`. The flag needs a port, whereas a browser omits the
+    /// default one.
+    pub(crate) fn lists_origin(&self, origin: &str) -> bool {
+        let default_port = if origin.starts_with("https:") { ":443" } else { ":80" };
+        let is_same = |listed: &str| listed.strip_suffix(default_port).unwrap_or(listed) == origin;
+        self.cors.iter().any(|listed| listed == "*" || listed == origin || is_same(listed))
     }
 }
 

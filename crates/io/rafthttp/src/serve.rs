@@ -20,6 +20,7 @@ use crate::transport::{Shared, Timeouts};
 use crate::url::Url;
 use api::MemberId;
 use bytes::{Bytes, BytesMut};
+use http::header::{ACCEPT_LANGUAGE, ORIGIN};
 use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
@@ -208,6 +209,12 @@ impl RequestHandler {
         &mut self,
         request: Request<Incoming>,
     ) -> Result<PeerResponse, AbortConnection> {
+        // A web page could propose entries, or read with DNS rebinding. It cannot remove these
+        // headers, which no peer sends.
+        if [ORIGIN, ACCEPT_LANGUAGE].iter().any(|name| request.headers().contains_key(name)) {
+            return Ok(error(StatusCode::FORBIDDEN, "the peer port serves no web browser"));
+        }
+
         Ok(match request.uri().path() {
             "/raft" => return self.message(request).await,
             "/raft/snapshot" => return self.snapshot(request).await,

@@ -59,6 +59,18 @@ fn foreign_page_cannot_use_a_default_member() {
 }
 
 #[test]
+fn no_page_can_use_the_peer_port() {
+    let dir = TempDir::new("peer-origins");
+    let server = start(&dir, &[]);
+    let address = format!("127.0.0.1:{}", server.launch().peer_port);
+    let status = |method, path, headers| web::send(&address, method, path, headers, "").status;
+
+    assert_eq!(status("POST", "/raft", &[("Origin", FOREIGN)]), 403);
+    assert_eq!(status("GET", "/members", &[("Accept-Language", "en")]), 403);
+    assert_eq!(status("GET", "/members", &[]), 200);
+}
+
+#[test]
 fn local_pages_and_other_clients_can_use_a_default_member() {
     let dir = TempDir::new("own-origins");
     let server = start(&dir, &["--advertise-client-urls=http://etcd.example:2379"]);
