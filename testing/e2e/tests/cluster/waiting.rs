@@ -122,6 +122,10 @@ async fn member_that_has_missed_auth_enable_shows_no_keys() {
         (request::LEASES, Vec::new()),
         (request::SNAPSHOT, Vec::new()),
         ("/oxetcdpb.Usage/Size", Vec::new()),
+        (request::MEMBER_REMOVE, Vec::new()),
+        (request::MEMBER_UPDATE, Vec::new()),
+        (request::MOVE_LEADER, Vec::new()),
+        ("/etcdserverpb.Maintenance/Defragment", Vec::new()),
     ] {
         let mut call = wire.stream(path, message.into(), &[]);
         call.half_close();

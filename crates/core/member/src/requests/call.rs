@@ -222,16 +222,23 @@ pub fn can_read_directly(
     is_serializable || is_current
 }
 
-/// Returns whether the response may show keys, values or leases on the strength of this member's
-/// own users and roles. A member that has not caught up refuses such a request, because it may have
-/// missed the entry that enabled auth or revoked a permission.
-pub fn reveals_data(request: &Request) -> bool {
+/// Returns whether only this member's own users and roles stand between the client and keys,
+/// leases or an administrative change. A member that has not caught up refuses such a request,
+/// because it may have missed the entry that enabled auth or revoked a permission.
+pub fn trusts_local_auth(request: &Request) -> bool {
     match request {
         Request::Txn(txn) => validate::is_read_only(txn),
         Request::Range(_)
         | Request::Snapshot(_)
         | Request::LeaseTimeToLive(_)
-        | Request::LeaseLeases(_) => true,
+        | Request::LeaseLeases(_)
+        | Request::MemberAdd(_)
+        | Request::MemberRemove(_)
+        | Request::MemberUpdate(_)
+        | Request::MemberPromote(_)
+        | Request::MoveLeader(_)
+        | Request::Defragment(_)
+        | Request::Downgrade(_) => true,
         _ => false,
     }
 }

@@ -26,7 +26,7 @@ use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
 use member::Responder as _;
 use member::audit::Category;
-use member::call::{can_read_directly, prefetch_for, reads_local_state, reveals_data};
+use member::call::{can_read_directly, prefetch_for, reads_local_state, trusts_local_auth};
 use member::fair::{Class, Flow};
 use member::{Call, Input, Principal, Request, Response};
 use metrics::MemberStats;
@@ -113,7 +113,7 @@ impl Handler {
         if is_fenced && !matches!(request, Request::Status(_) | Request::MemberList(_)) {
             return responder.respond(Err(api::Error::NoLeader));
         }
-        if reveals_data(&request) && self.shared.status.is_hidden() {
+        if trusts_local_auth(&request) && self.shared.status.is_hidden() {
             return responder.respond(Err(api::Error::NoLeader));
         }
 

@@ -98,7 +98,15 @@ impl grpc::UsageApi for Handler {
             if id == MemberId::NONE || id == self.identity.member_id {
                 return Ok(inspection::of_self(self, request.with_details).await);
             }
-            inspection::of_peer(&self.shared, id).await
+
+            let mut inspection = inspection::of_peer(&self.shared, id).await?;
+            if let Some(details) = &mut inspection.details
+                && self.shared.status.is_hidden()
+            {
+                details.activity = None;
+                details.limits = None;
+            }
+            Ok(inspection)
         })
     }
 
