@@ -90,6 +90,8 @@ pub(crate) struct PolicyStream<S> {
     _slot: Option<(OwnedSemaphorePermit, Reservation)>,
     /// Lists the connection in `etcdctl clients`.
     _registration: Option<Registration>,
+    /// Tasks that end with the connection.
+    pub tasks: tokio::task::JoinSet<()>,
 }
 
 #[derive(Debug)]
@@ -341,6 +343,7 @@ impl<S> PolicyStream<S> {
             closing: None,
             _slot: None,
             _registration: None,
+            tasks: tokio::task::JoinSet::new(),
         }
     }
 

@@ -127,8 +127,8 @@ fn dispatch<M: MemberApi>(
         Protocols::All => !conn.is_encrypted || has_grpc_content_type(),
     };
 
-    // A proxy that offers both versions has been taken for a probe. Its client retries after a 503,
-    // whereas a 404 would mean that the method does not exist.
+    // A proxy that offers both versions has been taken for a probe. A 503 reaches its client as
+    // `Unavailable`, whereas a 404 would mean that the method does not exist.
     let is_http1 = request.version() != http::Version::HTTP_2;
     if is_http1 && conn.began_hidden && has_grpc_content_type() {
         let mut response = Response::new(Body::Empty);

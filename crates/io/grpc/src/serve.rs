@@ -375,8 +375,9 @@ impl<M: MemberApi> Server<M> {
         let Connection { stream, protocols, security, slot, mut memory } = connection;
 
         let serves_grpc = matches!(protocols, Protocols::All | Protocols::Grpc);
-        let visibility = if serves_grpc { self.state.services.member.visibility() } else { None };
-        let mut gate = visibility.map(|visibility| Gate::new(visibility, protocols));
+        let visibility = self.state.services.member.visibility();
+        let gated = if serves_grpc { visibility.clone() } else { None };
+        let mut gate = gated.map(|visibility| Gate::new(visibility, protocols));
 
         let mut stop = self.state.stop.clone();
         let owner = memory.owner().clone();
@@ -403,23 +404,23 @@ impl<M: MemberApi> Server<M> {
             stream = admitted;
         }
 
-        // Make the client move to another member if this one is hidden again. The task ends with
-        // the connection.
-        let mut closer = tokio::task::JoinSet::new();
-        if let Some(Gate { mut visibility, .. }) = gate {
-            closer.spawn(async move {
+        // Go etcd serves TLS connections with net/http, which does not limit pings.
+        let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());
+        let (stream, cork) = tls::cork(stream);
+        let mut stream = PolicyStream::new(stream, min_time, conn.remote.as_deref().copied())
+            .admitted(slot, memory)
+            .registered(registration);
+
+        // Make the client move to another member if this one is hidden again.
+        if let Some(mut visibility) = visibility
+            && protocols != Protocols::Metrics
+        {
+            stream.tasks.spawn(async move {
                 crate::unready::until(&mut visibility, true).await;
                 crate::unready::until(&mut visibility, false).await;
                 owner.close();
             });
         }
-
-        // Go etcd serves TLS connections with net/http, which does not limit pings.
-        let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());
-        let (stream, cork) = tls::cork(stream);
-        let stream = PolicyStream::new(stream, min_time, conn.remote.as_deref().copied())
-            .admitted(slot, memory)
-            .registered(registration);
 
         let builder = self.builders.select(protocols, conn.is_encrypted);
         let service = ConnectionHandler { server: self.state, protocols, conn };

@@ -239,11 +239,24 @@ async fn check_left_behind(
     let mut watch = client.stream(request::WATCH, create.into(), &[]);
     assert!(watch.next::<pb::WatchResponse>().await.unwrap().unwrap().created);
 
+    let upgrade = [
+        ("Connection", "Upgrade"),
+        ("Upgrade", "websocket"),
+        ("Sec-WebSocket-Version", "13"),
+        ("Sec-WebSocket-Key", "dGhlIHNhbXBsZSBub25jZQ=="),
+    ];
+    let address = fixture.cluster.server(follower).client_address();
+    let (head, mut websocket) =
+        oxetcd_e2e::web::open(&address, "GET", "/v3/watch", &upgrade, "").into_parts();
+    assert_eq!(head.status, 101);
+
     fixture.disks[follower].fill();
     load(&mut fixture, leader, follower).await;
     let status = watch.next::<pb::WatchResponse>().await.unwrap_err();
     assert_ne!(status.message(), timeout_status().message(), "{}", fixture.cluster.logs());
     assert!(!fixture.cluster.server(follower).log().contains("\"fatal\""), "{status}");
+
+    std::io::copy(&mut websocket, &mut std::io::sink()).expect("the WebSocket must be closed too");
 
     let old_value = pb::RangeRequest { serializable: true, ..request::get("k1") };
     let client = Wire::lazy(&fixture.cluster.url(follower), Duration::from_secs(1));
