@@ -36,10 +36,11 @@ pub struct PeerView {
 /// Returns whether every quorum includes `member`, so that its log has every committed entry. The
 /// others may have committed an unapplied membership change, and then have a quorum of their own.
 pub fn is_in_every_quorum(member: MemberId, voters: &[MemberId], has_unapplied: bool) -> bool {
-    if failpoint::mutant!("unappliedChangeIgnored") && has_unapplied {
-        return is_in_every_quorum(member, voters, false);
+    let is_one_of_two = voters.contains(&member) && voters.len() <= 2;
+    if failpoint::mutant!("unappliedChangeIgnored") {
+        return is_one_of_two;
     }
-    voters.contains(&member) && voters.len() <= 2 && !has_unapplied
+    is_one_of_two && !has_unapplied
 }
 
 impl Rights {

@@ -300,7 +300,8 @@ impl<T> Member<T> {
 
     /// Changes and saves the voting rights.
     pub(crate) fn set_rights(&mut self, rights: Rights) {
-        if failpoint::mutant!("rivalIgnored") && rights.is_fenced() {
+        let ignores_rivals = failpoint::mutant!("rivalIgnored");
+        if ignores_rivals && rights.is_fenced() {
             return;
         }
 
