@@ -166,3 +166,19 @@ func (m *member) metrics() string {
 	defer response.Body.Close()
 	return string(must(io.ReadAll(response.Body)))
 }
+
+// awaitMetric waits until the member has started, and the series has the value.
+func (m *member) awaitMetric(series string, value float64) {
+	waitUntil(fmt.Sprintf("%s of %s is %v", series, m.name, value), func(context.Context) error {
+		response, err := http.Get(m.metricsURL)
+		if err != nil {
+			return err
+		}
+		defer response.Body.Close()
+
+		if found := sumMetric(string(must(io.ReadAll(response.Body))), series); found != value {
+			return fmt.Errorf("it is %v", found)
+		}
+		return nil
+	})
+}

@@ -30,6 +30,7 @@ func runFaults() {
 	s.duringRollout("losing the leader's disk", s.loseDisk)
 	s.duringRollout("restoring an earlier state from the backup", s.restore)
 	s.duringRollout("restoring a snapshot with etcdutl", s.restoreSnapshot)
+	s.duringRollout("wiping a member beside one that lags, with default flags", s.wipeBesideLagging)
 	log.Print("passed")
 }
 
@@ -144,6 +145,26 @@ func (s *scenario) restoreSnapshot() {
 		s.etcd.start(m, *etcdBinary)
 	}
 	s.resumeAfterRestore()
+}
+
+// wipeBesideLagging starts a member without its data beside one that has missed writes. The two must wait for the third.
+func (s *scenario) wipeBesideLagging() {
+	intact, wiped, lagging := s.etcd.members[0], s.etcd.members[1], s.etcd.members[2]
+	lagging.process.stop(syscall.SIGTERM)
+	s.writeMarker("missed")
+	s.awaitWrites()
+
+	intact.process.stop(syscall.SIGKILL)
+	wiped.process.stop(syscall.SIGKILL)
+	check(os.RemoveAll(wiped.name))
+	s.etcd.start(lagging, *etcdBinary)
+	lagging.awaitMetric("etcd_server_has_leader", 0)
+	s.etcd.start(wiped, *etcdBinary, "--initial-cluster-state=existing")
+	wiped.awaitMetric("oxetcd_waiting_for_entries", 1)
+
+	s.etcd.start(intact, *etcdBinary)
+	s.etcd.awaitHealthy()
+	s.verifyMarker("missed", true)
 }
 
 func (s *scenario) resumeAfterRestore() {
