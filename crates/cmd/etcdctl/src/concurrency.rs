@@ -171,9 +171,14 @@ async fn run_locked(
     }
 }
 
-/// Releases the lock, or fails if it has been lost. The guard may not have heard of that yet.
+/// Releases the lock, or fails if it has been lost. The guard may not have heard of that yet. It
+/// waits out an outage for as long as the lease lasts.
 async fn unlock_if_held(ctl: &Ctl, guard: MutexGuard) -> Result<(), Exit> {
-    let response = ctl.timed().get(guard.key()).await.map_err(rpc_error)?;
+    let client = ctl.timed_if_set();
+    let response = tokio::select! {
+        response = client.get(guard.key()).into_future() => response.map_err(rpc_error)?,
+        () = guard.lost() => return Err(Exit::error(LOST)),
+    };
     if response.kvs.first().is_none_or(|kv| kv.create_revision != guard.revision()) {
         return Err(Exit::error(LOST));
     }
