@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// Time after which a held connection is closed, so that a client behind a proxy gets another
-/// member. It outlasts an election, and leaves part of the 5 s that clients usually allow a call.
-const HOLD_MAX: Duration = Duration::from_secs(3);
+/// member. It is not shorter, because each close lengthens a gRPC client's pause between attempts.
+const HOLD_MAX: Duration = Duration::from_secs(10);
 
 /// Number of bytes that are read from a waiting client, in order to notice that it has left.
 const RECEIVED_MAX: usize = 4096;

@@ -55,7 +55,7 @@ fn member_restarted_without_a_quorum_is_hidden_from_ordinary_clients() {
 
     // The first command is still held when it gives up, and the second has been disconnected.
     etcdctl.fails("get k --consistency=s --command-timeout=1s", "deadline exceeded");
-    let save = format!("snapshot save {} --command-timeout=8s", dir.join("saved.db").display());
+    let save = format!("snapshot save {} --command-timeout=15s", dir.join("saved.db").display());
     etcdctl.fails(&save, "etcdutl recover");
     assert_eq!(until_closed(http2), "");
 

@@ -52,7 +52,7 @@ fn waiting_member_completes_handshakes_only_for_probes_and_diagnosis() {
     }
 
     let etcdctl = Etcdctl::new(&cluster.url(0)).with(&pki.client_flags(&pki.client).join(" "));
-    etcdctl.fails("get k --command-timeout=8s", "serves no client until it has caught up");
+    etcdctl.fails("get k --command-timeout=15s", "serves no client until it has caught up");
     etcdctl.wait_for_finding("): no leader, ");
 
     cluster.start(1);
