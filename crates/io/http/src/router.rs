@@ -131,7 +131,7 @@ async fn serve_http<M: MemberApi>(
 
     if !conn.has_certificate
         && let Err(refusal) = origin::check(&config, &conn, &request)
-        && !server.member().is_auth_enabled()
+        && !is_auth_known_to_be_enabled(server.member())
     {
         Source::Http(request.into_body()).drain().await;
         return error(StatusCode::FORBIDDEN, refusal);
@@ -168,6 +168,11 @@ async fn serve_http<M: MemberApi>(
         add_cors_headers(response.headers_mut(), origin);
     }
     response
+}
+
+/// Returns whether auth is enabled. A member that has not caught up may have missed `auth disable`.
+fn is_auth_known_to_be_enabled(member: &impl MemberApi) -> bool {
+    member.is_auth_enabled() && member.visibility().is_none_or(|visible| *visible.borrow())
 }
 
 /// Adds the response headers that allow cross-origin requests from `origin`.

@@ -139,6 +139,12 @@ async fn member_that_has_missed_auth_enable_shows_no_keys() {
     wait_until("a read", || root.run("get /t/secret/key").out.contains("secret").then_some(()));
     let denied = wire.unary::<_, pb::RangeResponse>(request::RANGE, &range).await.unwrap_err();
     assert_eq!(denied.message(), "etcdserver: user name is empty");
+
+    // After the next restart, it may have missed `auth disable`.
+    restart_alone(&mut cluster);
+    let foreign = [("Origin", "https://page.example")];
+    let address = cluster.server(0).client_address();
+    assert_eq!(oxetcd_e2e::web::send(&address, "POST", "/v3/kv/range", &foreign, "").status, 403);
 }
 
 #[test]
