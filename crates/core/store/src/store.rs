@@ -459,24 +459,11 @@ impl Store {
         }
     }
 
-    /// Returns by how much a restore has raised the revision, which may be 0. Returns `None` unless
-    /// the store comes from a restore and has applied nothing since.
-    pub fn restore_bump(&self) -> Option<i64> {
+    /// Returns whether the store comes from a restore, and has applied nothing since.
+    pub fn is_newly_restored(&self) -> bool {
         // Go's etcdutl and ours both leave term 1, in which other stores have only members.
         let Applied { term, revision, cluster_version, .. } = &self.state;
-        let has_run = cluster_version.is_some() || *revision > Revision(1);
-        if *term != api::Term(1) || !has_run {
-            return None;
-        }
-
-        // A bump adds a revision without a key, and schedules its compaction.
-        let recorded =
-            self.records.iter_from(crate::index::Rev::default()).map(|record| record.rev.main);
-        let previous =
-            recorded.filter(|recorded| recorded < revision).last().unwrap_or(Revision(1));
-        let is_bumped =
-            self.state.compact_revision == *revision && self.compaction_phase().is_some();
-        Some(if is_bumped { revision.0 - previous.0 } else { 0 })
+        *term == api::Term(1) && (cluster_version.is_some() || *revision > Revision(1))
     }
 
     /// Sets the value of [`FORMER_TERMS`](schema::FORMER_TERMS) on this member only.

@@ -126,7 +126,7 @@ async fn running_watches_of_etcdctl_fail_after_a_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn future_watch_works_after_a_restore_with_the_recommended_bump() {
+async fn watch_that_is_ahead_of_a_bumped_member_is_canceled() {
     let dir = TempDir::for_cluster("rewind-bumped");
     let mut cluster = TestCluster::bootstrap(&[oxetcd_binary()], dir.path(), &[]);
     let file = save(&cluster, &dir).await;
@@ -139,7 +139,6 @@ async fn future_watch_works_after_a_restore_with_the_recommended_bump() {
     );
     let bumped = cluster.status(0).await.unwrap().header.unwrap().revision;
     assert_canceled(&cluster.url(0), bumped).await;
-    assert_future_watch_works(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

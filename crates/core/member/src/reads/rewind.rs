@@ -17,21 +17,17 @@ use store::Store;
 /// its attempts to connect.
 pub const REWOUND_MS: u64 = 10 * 60_000;
 
-/// The `--bump-revision` that is taken to pass all revisions of the former history. It is the value
-/// that etcd's and Kubernetes' guides recommend.
-const SUFFICIENT_BUMP: i64 = 1_000_000_000;
-
-/// Marks a newly opened `store` as rewound if a history begins with it at an old revision.
+/// Marks a newly opened `store` as rewound if a history begins with it. A bump of the revision
+/// proves nothing, because the former history may have begun with the same one.
 pub fn mark(store: &mut Store, provenance: &Provenance) {
     if failpoint::mutant!("rewoundWatchKept") {
         return;
     }
 
     let forced_at = provenance.history.forced_at;
-    if forced_at > LogIndex(0) && forced_at >= store.consistent_index() {
+    let is_newly_forced = forced_at > LogIndex(0) && forced_at >= store.consistent_index();
+    if is_newly_forced || store.is_newly_restored() {
         store.set_rewound(true);
-    } else if let Some(bump) = store.restore_bump() {
-        store.set_rewound(bump < SUFFICIENT_BUMP);
     }
 }
 

@@ -142,9 +142,8 @@ fn rewind_lasts_for_its_time_with_a_leader_and_across_restarts() {
 }
 
 #[test]
-fn only_a_sufficient_bump_permits_watches_of_future_revisions() {
-    assert_eq!(cancels(&restored(Some(10))), [true; 3]);
-    assert_eq!(cancels(&restored(Some(1_000_000_000))), [false; 3]);
+fn bumped_member_cancels_too_because_an_earlier_restore_may_have_had_the_same_bump() {
+    assert_eq!(cancels(&restored(Some(1_000_000_000))), [true; 3]);
 }
 
 #[test]
