@@ -411,7 +411,7 @@ fn open(boot: &BootConfig, inspection: Inspection, decision: Decision) -> Result
             force_new_cluster(boot, peer_urls, &mut store, &mut wal, &mut replay, &mut provenance)?;
         }
         Some(_) => tracing::warn!(
-            "ignoring --force-new-cluster, which the previous start had too; remove the flag. \
+            "ignoring --force-new-cluster, which has been left in place; remove the flag. \
              To force a new cluster again, start once without it"
         ),
     }

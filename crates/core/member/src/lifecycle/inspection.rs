@@ -68,7 +68,10 @@ pub(super) fn inspect(boot: &BootConfig, quarantine: Option<Restart>) -> Result<
         ..DataFiles::new(identity, snapshot, replay, files.applied().index.max(snapshot.index))
     };
     let stored = Provenance::load(&boot.disk, layout)?;
-    let (provenance, fit) = data.reconcile_stored(stored.clone(), &boot.disk, layout)?;
+    let (mut provenance, fit) = data.reconcile_stored(stored.clone(), &boot.disk, layout)?;
+    // A restore that names other voters contradicts the flag, so that has been left in place.
+    let is_new_restore = stored.is_none() && matches!(data.handling, Handling::Restored(_));
+    provenance.is_forced |= is_new_restore && !is_sole_voter;
     let backend = files.classify_backend(boot, &data, stored.as_ref())?;
 
     let applied = files.applied().index;

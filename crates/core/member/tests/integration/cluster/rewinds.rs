@@ -32,25 +32,31 @@ fn database() -> Vec<u8> {
     bytes
 }
 
+/// Returns the disk of member `id` after a restore of `database`.
+fn restore_member(database: &[u8], id: u64, bump: Option<i64>) -> SimDisk {
+    let layout = Layout::new("/data".as_ref(), None);
+    let disk = SimDisk::new(SimOptions { seed: id, capacity: DISK_BYTES });
+    let initial = InitialCluster { id: MemberId(id), ..driver::initial_cluster(&ALL) };
+    layout.prepare(&disk.shared()).unwrap();
+    disk.shared().write_atomically(&layout.db, database).unwrap();
+
+    let db = bolt::Db::open(disk.shared(), &layout.db, bolt::Options::default()).unwrap();
+    let bumped = bump.map(|bump| Revision(SAVED + bump));
+    restore::rewrite_database(&db, &initial.members, bumped, Alarms::Keep).unwrap();
+    drop(db);
+
+    let options = driver::boot_config(disk.shared()).wal;
+    restore::write_wal(disk.shared(), &layout, &initial, options).unwrap();
+    disk
+}
+
 /// Restores three members, which have no leader yet.
 fn restored(bump: Option<i64>) -> Cluster {
     let database = database();
-    let layout = Layout::new("/data".as_ref(), None);
     let mut cluster = Cluster::new(&[]);
 
     for id in ALL {
-        let disk = SimDisk::new(SimOptions { seed: id, capacity: DISK_BYTES });
-        let initial = InitialCluster { id: MemberId(id), ..driver::initial_cluster(&ALL) };
-        layout.prepare(&disk.shared()).unwrap();
-        disk.shared().write_atomically(&layout.db, &database).unwrap();
-
-        let db = bolt::Db::open(disk.shared(), &layout.db, bolt::Options::default()).unwrap();
-        let bumped = bump.map(|bump| Revision(SAVED + bump));
-        restore::rewrite_database(&db, &initial.members, bumped, Alarms::Keep).unwrap();
-        drop(db);
-        let options = driver::boot_config(disk.shared()).wal;
-        restore::write_wal(disk.shared(), &layout, &initial, options).unwrap();
-
+        let disk = restore_member(&database, id, bump);
         let (member, wal) = boot(&disk, id, &[], 0, 1000).unwrap();
         cluster.nodes.insert(id, Node::new(disk, member, wal));
     }
@@ -144,6 +150,19 @@ fn rewind_lasts_for_its_time_with_a_leader_and_across_restarts() {
 #[test]
 fn bumped_member_cancels_too_because_an_earlier_restore_may_have_had_the_same_bump() {
     assert_eq!(cancels(&restored(Some(1_000_000_000))), [true; 3]);
+}
+
+#[test]
+fn leftover_force_flag_does_not_split_a_restored_cluster() {
+    let disk = restore_member(&database(), 1, None);
+    let members_after_start = |is_forced: bool| {
+        let force_new_cluster = is_forced.then(|| url(1));
+        let config = member::BootConfig { force_new_cluster, ..driver::boot_config(disk.shared()) };
+        let driver: driver::Driver = driver::Driver::boot(config).unwrap();
+        driver.member.applied().members().len()
+    };
+
+    assert_eq!([true, true, false, true].map(members_after_start), [3, 3, 3, 1]);
 }
 
 #[test]
