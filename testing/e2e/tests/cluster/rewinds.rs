@@ -126,7 +126,7 @@ async fn running_watches_of_etcdctl_fail_after_a_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_that_is_ahead_of_a_bumped_member_is_canceled() {
+async fn watch_from_before_a_bump_is_canceled() {
     let dir = TempDir::for_cluster("rewind-bumped");
     let mut cluster = TestCluster::bootstrap(&[oxetcd_binary()], dir.path(), &[]);
     let file = save(&cluster, &dir).await;
