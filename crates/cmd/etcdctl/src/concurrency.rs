@@ -30,6 +30,8 @@ const ELECTION_TTL: i64 = 60;
 
 const EXPIRED: &str = "session expired";
 const LOST: &str = "session expired: the lock was lost while the command ran";
+const UNCONFIRMED: &str =
+    "session expired: cannot confirm that the lock was held until the command ended";
 const ELECTION_EXPIRED: &str = "elect: session expired";
 
 /// Listens for SIGINT and SIGTERM.
@@ -177,7 +179,7 @@ async fn unlock_if_held(ctl: &Ctl, guard: MutexGuard) -> Result<(), Exit> {
     let client = ctl.timed_if_set();
     let response = tokio::select! {
         response = client.get(guard.key()).into_future() => response.map_err(rpc_error)?,
-        () = guard.lost() => return Err(Exit::error(LOST)),
+        () = guard.lost() => return Err(Exit::error(UNCONFIRMED)),
     };
     if response.kvs.first().is_none_or(|kv| kv.create_revision != guard.revision()) {
         return Err(Exit::error(LOST));

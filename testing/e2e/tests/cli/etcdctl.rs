@@ -1337,6 +1337,32 @@ fn lock_waits_for_child_and_propagates_exit_code() {
 }
 
 #[test]
+fn locked_command_that_ends_in_an_outage_fails_only_if_the_lease_runs_out() {
+    let dir = TempDir::new("locked-outage");
+    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    let server = launch.start();
+    let start = |name: &str, ttl: &str| {
+        let mut command = Command::new(our_etcdctl());
+        command.current_dir(dir.path()).args(["--endpoints", &server.client_address()]);
+        command.args(["lock", "--ttl", ttl, name, "--", "sh", "-c"]);
+        command.arg("echo held; until [ -e down ]; do sleep 0.1; done");
+        let program = Program::start(name, command);
+        program.expect_line("held");
+        program
+    };
+    let (long, short) = (start("long", "600"), start("short", "9"));
+
+    // The short lease makes the outage longer than the default command timeout.
+    server.kill();
+    std::fs::write(dir.join("down"), "").expect("failed to write the file");
+    short.expect_stderr("cannot confirm that the lock was held");
+    assert_eq!(short.wait_for_exit().code(), Some(1));
+
+    let _server = launch.start();
+    assert_eq!(long.wait_for_exit().code(), Some(0));
+}
+
+#[test]
 fn holder_without_a_command_exits_when_its_key_is_deleted() {
     let dir = TempDir::new("deleted-holder");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
