@@ -137,7 +137,7 @@ pub struct Streams {
     pub forbidden: u64,
 }
 
-fn new_service(applied: &Applied, progress_interval_ms: u64) -> WatchService<()> {
+pub fn new_service(applied: &Applied, progress_interval_ms: u64) -> WatchService<()> {
     let header = applied.header();
     WatchService::new(Config {
         member_id: MemberId(header.member_id),

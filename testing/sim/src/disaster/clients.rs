@@ -6,7 +6,7 @@ use super::world::{Failure, World, read_database};
 use api::pb::etcdserverpb as pb;
 use api::{Lineage, Revision};
 use member::status::MemberStatus;
-use member::watch::{self, Effects, StreamRequest, WatchService};
+use member::watch::{self, Effects, StreamRequest};
 use member::{Call, Fatal, Input, Output, Principal, Request, Response, Wait};
 use std::collections::BTreeSet;
 use store::Applied;
@@ -50,16 +50,7 @@ impl Watcher {
 
     /// Returns whether the watch service cancels the watch in the state `applied`.
     fn is_canceled(&self, applied: &Applied) -> bool {
-        let mut service = WatchService::new(store::watch::Config {
-            member_id: api::MemberId(1),
-            cluster_id: api::ClusterId(1),
-            revision: applied.revision(),
-            term: applied.term(),
-            max_request_bytes: 1 << 20,
-            progress_interval_ms: 1000,
-            outbox_max: 16,
-        });
-
+        let mut service = crate::streams::new_service(applied, 1000);
         let stream = StreamId(1);
         let request = self.request();
         let principal = Principal::Anonymous;
