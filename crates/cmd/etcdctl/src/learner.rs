@@ -97,8 +97,8 @@ pub async fn promote(client: &Client, id: u64) -> Result<pb::MemberPromoteRespon
 }
 
 fn hint_at_leader(name: &str, problem: &str) {
-    cli::advice::hint(cli::advice::masked(&format!(
+    cli::advice::hint(format!(
         "the user of a client certificate must promote at the leader, {name}, which {problem}; set \
          --endpoints to only an address at which you reach it"
-    )));
+    ));
 }

@@ -1,6 +1,7 @@
 //! Formats names, sizes, times and tables for people.
 
-pub use cli::advice::{masked, shell_quoted};
+pub use cli::advice::shell_quoted;
+pub use cli::masked;
 use std::time::Duration;
 
 /// Maximum number of characters that [`printable`] keeps.
@@ -8,7 +9,7 @@ const NAME_CHARS_MAX: usize = 60;
 
 /// Returns the start of a name, [`masked`].
 pub fn printable(name: &[u8]) -> String {
-    masked(&String::from_utf8_lossy(name)).chars().take(NAME_CHARS_MAX).collect()
+    masked(&String::from_iter(String::from_utf8_lossy(name).chars().take(NAME_CHARS_MAX)))
 }
 
 /// Returns `bytes` with escapes for all but printable ASCII, or for all bytes if `is_hex` is set.

@@ -5,6 +5,7 @@
 //! reading, because `expect`, `ssh -t` and `docker exec -t` run commands on a pseudo-terminal; a
 //! machine-readable output format shows that a program is.
 
+use crate::masked;
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -44,7 +45,7 @@ pub fn is_enabled() -> bool {
 /// output that a script parses.
 pub fn hint(text: impl std::fmt::Display) {
     if is_enabled() {
-        crate::eprint_line(format!("hint: {text}"));
+        crate::eprint_line(format!("hint: {}", masked(&text.to_string())));
     }
 }
 
@@ -53,12 +54,6 @@ fn file_id(fd: BorrowedFd<'_>) -> Option<(u64, u64)> {
     let file = File::from(fd.try_clone_to_owned().ok()?);
     let metadata = file.metadata().ok()?;
     Some((metadata.dev(), metadata.ino()))
-}
-
-/// Replaces control characters. Clients and peers choose names and error messages, which must not
-/// reach the terminal as control sequences.
-pub fn masked(text: &str) -> String {
-    text.replace(char::is_control, "?")
 }
 
 /// Quotes an argument of a suggested command. A client can put shell syntax into a member's URL.

@@ -35,11 +35,12 @@ pub mod units;
 
 pub use flags::{Flag, Kind, Parsed, Value, parse};
 pub use help::{flag_usages, usage};
-pub use out::{Out, eprint, eprint_line, print, print_line};
+pub use out::{Out, eprint, eprint_line, masked, print, print_line};
 pub use redact::{command_line, redact_flag_value};
 pub use stdio::{Blocking, Stdin};
 
 use std::ffi::{OsStr, OsString};
+use std::sync::atomic::Ordering;
 
 /// A command, which may have subcommands.
 #[derive(Debug)]
@@ -68,7 +69,7 @@ pub struct Command {
     /// Whether to omit the command from help and suggestions.
     pub hidden: bool,
     /// Whether the command exists only in oxetcd. Such a command cannot be abbreviated, so that it
-    /// never makes an abbreviation of a Go command ambiguous.
+    /// never makes an abbreviation of a Go command ambiguous. Its output is [escaped](masked).
     pub is_extension: bool,
     /// The exit code for a command line that cannot be parsed.
     pub usage_exit: u8,
@@ -258,6 +259,9 @@ pub fn run_with(program: &'static Program, mut args: Vec<OsString>, before_error
     if let Err(text) = check(&path, &parsed) {
         return usage_error(program, &path, &text);
     }
+
+    let is_of_go = path.iter().all(|command| !command.is_extension);
+    out::IS_VERBATIM.store(is_of_go, Ordering::Relaxed);
 
     let mut call = Call { program, path, parsed };
     let result = action(&mut call);

@@ -18,7 +18,7 @@ pub use number::{NumberError, NumberErrorKind, parse_bool, parse_int, parse_uint
 pub use procs::max_procs;
 pub use proxy::Proxies;
 pub use text::{
-    format_bytes, format_os_error, hex_escape, is_printable_text, json_string, log_string, quote,
-    quote_all, split_csv, unquote,
+    format_bytes, format_os_error, hex_escape, is_printable, is_printable_text, json_string,
+    log_string, quote, quote_all, split_csv, unquote,
 };
 pub use url::{Url, escape_host, join_host_port, resolvable, split_host_port, without_zone};

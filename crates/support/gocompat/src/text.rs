@@ -65,7 +65,7 @@ pub fn is_printable_text(text: &[u8]) -> bool {
 /// Returns whether `c` is printable, like Go's `strconv.IsPrint`. Control, format, private-use,
 /// separator and unassigned characters are not. The Unicode version may be newer than Go's (see
 /// docs/reference/compatibility.md).
-fn is_printable(c: char) -> bool {
+pub fn is_printable(c: char) -> bool {
     if c.is_ascii() {
         return !c.is_ascii_control();
     }
@@ -185,6 +185,7 @@ pub fn format_bytes(bytes: u64) -> String {
 /// # Errors
 /// Fails on a misplaced or unclosed quote.
 pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
+    let text = text.trim_matches(['\r', '\n']);
     let mut items = Vec::new();
     if text.is_empty() {
         return Ok(items);

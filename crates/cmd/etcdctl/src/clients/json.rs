@@ -30,24 +30,6 @@ impl Clients<'_> {
     }
 }
 
-/// Serializes `value` with `\uXXXX` for each invisible character, so that a client's text can
-/// neither control the terminal nor reorder a line. `serde_json` escapes only those below U+0020.
-pub fn for_terminal(value: &Value) -> String {
-    let mut text = String::new();
-    for c in value.to_string().chars() {
-        let is_visible = matches!(c, ' '..='~') || c.escape_debug().len() == 1;
-        if is_visible {
-            text.push(c);
-            continue;
-        }
-
-        for unit in c.encode_utf16(&mut [0; 2]) {
-            text += &format!("\\u{unit:04x}");
-        }
-    }
-    text
-}
-
 fn connected(row: &Connected<'_>) -> Value {
     let group = row.group;
     json!({
@@ -89,18 +71,4 @@ fn certificate(certificate: &ClientCertificate) -> Value {
         "notBefore": format!("{:.0}", time(certificate.not_before)),
         "notAfter": format!("{:.0}", time(certificate.not_after)),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn invisible_characters_are_escaped_and_keep_their_value() {
-        let value = json!(["\u{9b}\x7f\u{202e}\u{e0001}\x1b\\\"é"]);
-
-        let text = for_terminal(&value);
-        assert_eq!(text, r#"["\u009b\u007f\u202e\udb40\udc01\u001b\\\"é"]"#);
-        assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), value);
-    }
 }

@@ -37,7 +37,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let clients = Clients::of(&members);
 
     match ctl.display.format {
-        Format::Json => print(format!("{}\n", json::for_terminal(&clients.to_json())))?,
+        Format::Json => print(format!("{}\n", clients.to_json()))?,
         _ => print(table::render(&clients))?,
     }
 

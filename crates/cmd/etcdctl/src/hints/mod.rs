@@ -136,7 +136,7 @@ pub fn command(call: &Call) -> (String, Option<KeyRange>) {
 /// printed in full, or would be taken for a flag.
 fn argument(text: &str, placeholder: &str) -> String {
     let is_printable = text.chars().count() <= KEY_CHARS_MAX
-        && !text.contains(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER);
+        && !text.contains(|c| !gocompat::is_printable(c) || c == char::REPLACEMENT_CHARACTER);
     if is_printable && !text.starts_with('-') { shell_quoted(text) } else { placeholder.to_owned() }
 }
 
@@ -340,7 +340,10 @@ async fn status(
 fn hint(context: &HintContext, endpoint: &str, probe: &Probe) -> Option<String> {
     match &probe.cause {
         Cause::NoResponse | Cause::Rejected { .. } => rpc::hint(context, probe),
-        Cause::DialTimeout(_) | Cause::PrefaceTimeout(_) | Cause::Closed if probe.responds => {
+        // A waiting member does not hold the connections of a command that reaches it anyway.
+        Cause::DialTimeout(_) | Cause::PrefaceTimeout(_) | Cause::Closed
+            if probe.responds && !context.config.reaches_unready =>
+        {
             Some(rpc::unready_hint(context))
         }
         cause if context.prefix.is_empty() => Some(connection::hint(context, endpoint, cause)),

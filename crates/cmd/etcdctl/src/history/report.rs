@@ -405,11 +405,9 @@ fn diff(previous: &Previous, change: &KeyChange, is_hex: bool) -> Option<String>
     Some(unified.missing_newline_hint(old.ends_with('\n') || new.ends_with('\n')).to_string())
 }
 
-/// Indents the lines of a value, and masks their control characters except tabs.
+/// Indents the lines of a value.
 fn indented(text: &str) -> String {
-    let line =
-        |line: &str| format!("    {}\n", Vec::from_iter(line.split('\t').map(masked)).join("\t"));
-    text.split_terminator('\n').map(line).collect()
+    text.split_terminator('\n').map(|line| format!("    {line}\n")).collect()
 }
 
 #[cfg(test)]
@@ -425,10 +423,5 @@ mod tests {
         assert_eq!(shown(1000, 2000), "1970-01-01T00:00:01.000Z to 1970-01-01T00:00:02.000Z");
         assert_eq!(shown(0, 2000), "1970-01-01T00:00:02.000Z or earlier");
         assert_eq!(describe_time(None), "unknown");
-    }
-
-    #[test]
-    fn values_cannot_control_the_terminal() {
-        assert_eq!(indented("a\tb\n\x1b[2J\r\n"), "    a\tb\n    ?[2J?\n");
     }
 }

@@ -187,6 +187,6 @@ mod tests {
     #[test]
     fn wide_and_hostile_names_are_cut_and_masked() {
         let rows = [("\x1b[2Jlong-member-1", None), ("界界界界界界界界", None)];
-        assert_eq!(render(&rows, Order::default(), 10), ["NAME", "?[2Jlo…r-1", "界界界…界"]);
+        assert_eq!(render(&rows, Order::default(), 10), ["NAME", r"\u001b…r-1", "界界界…界"]);
     }
 }

@@ -48,7 +48,7 @@ pub fn keys(call: &mut Call) -> Result<(), Exit> {
     let bucket = raw.bucket(&call.args()[1..]).map_err(Exit::error)?;
     let format = call.parsed.text("format");
 
-    let mut out = Out::new();
+    let mut out = Out::verbatim();
     // The callback can only fail with a string, so an output error is kept here.
     let mut print_error = None;
     let walked = raw.for_each_element(&bucket.root, &mut |element| {

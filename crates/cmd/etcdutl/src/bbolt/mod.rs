@@ -206,7 +206,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 
 /// Prints each item as a line on standard output.
 fn print(lines: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<(), Exit> {
-    let mut out = Out::new();
+    let mut out = Out::verbatim();
     for line in lines {
         out.line(line)?;
     }

@@ -11,7 +11,7 @@ pub fn pages(call: &mut Call) -> Result<(), Exit> {
     let raw = open_source(call)?;
     let free = free(&raw).map_err(Exit::error)?;
 
-    let mut out = Out::new();
+    let mut out = Out::verbatim();
     out.line("ID       TYPE       ITEMS  OVRFLW")?;
     out.line("======== ========== ====== ======")?;
 
@@ -64,7 +64,7 @@ pub fn page(call: &mut Call) -> Result<(), Exit> {
 
     let raw = RawDb::open_unlocked(&source(call)?)?;
     let format = call.parsed.text("format-value");
-    let mut out = Out::new();
+    let mut out = Out::verbatim();
 
     if all {
         let mut id = 0;
@@ -226,7 +226,7 @@ pub fn dump(call: &mut Call) -> Result<(), Exit> {
     }
 
     let raw = RawDb::open_unlocked(&source(call)?)?;
-    let mut out = Out::new();
+    let mut out = Out::verbatim();
     for (position, id) in ids.into_iter().enumerate() {
         if position > 0 {
             out.line(SEPARATOR)?;

@@ -118,7 +118,7 @@ fn dump(flags: &ParsedFlags) -> Result<(), Exit> {
         return raw(&wal, LogIndex(flags.uint(FLAGS, "start-index")));
     }
 
-    let mut out = Out::new();
+    let mut out = Out::verbatim();
     let entries = read_entries(flags, dir, &wal, &mut out)?;
     out.line(format!("WAL entries: {}", entries.len()))?;
     if let Some(last) = entries.last() {
@@ -464,7 +464,7 @@ fn columns(response: &[u8]) -> String {
 fn raw(wal: &Path, first: LogIndex) -> Result<(), Exit> {
     warn_about_other_files(wal)?;
 
-    let mut out = Out::new();
+    let mut out = Out::verbatim();
     let mut crc_error_reported = false;
     // The callback cannot fail, so it keeps the first error and then stops printing.
     let mut print_error = None;
