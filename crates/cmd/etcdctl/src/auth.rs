@@ -1,7 +1,7 @@
 //! The `auth`, `user` and `role` commands.
 //!
-//! In Go's etcdctl only the `auth` commands have a timeout. Here, `--command-timeout` applies to
-//! all of them.
+//! As in Go's etcdctl, only the `auth` commands have a timeout by default. Scripts rely on the
+//! others to wait for a cluster that is still starting.
 
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
@@ -151,7 +151,7 @@ pub fn user_add(call: &mut Call) -> Result<(), Exit> {
         ..Default::default()
     };
 
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("User {name} created"), response.header)
 }
 
@@ -161,7 +161,7 @@ pub fn user_delete(call: &mut Call) -> Result<(), Exit> {
 
     let ctl = Ctl::open(call)?;
     let request = pb::AuthUserDeleteRequest { name: name.clone() };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("User {name} deleted"), response.header)
 }
 
@@ -171,7 +171,7 @@ pub fn user_get(call: &mut Call) -> Result<(), Exit> {
     let detail = call.parsed.is_true("detail");
 
     let ctl = Ctl::open(call)?;
-    let client = ctl.timed();
+    let client = ctl.timed_if_set();
     let request = pb::AuthUserGetRequest { name: name.clone() };
     let user = ctl.block_on(client.send(request)).map_err(rpc_error)?;
     if !detail {
@@ -192,7 +192,8 @@ pub fn user_get(call: &mut Call) -> Result<(), Exit> {
 pub fn user_list(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "user list command requires no arguments")?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().send(pb::AuthUserListRequest {})).map_err(rpc_error)?;
+    let response =
+        ctl.block_on(ctl.timed_if_set().send(pb::AuthUserListRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::Users(&response))
 }
 
@@ -203,7 +204,7 @@ pub fn user_passwd(call: &mut Call) -> Result<(), Exit> {
 
     let ctl = Ctl::open(call)?;
     let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     print_success(&ctl, "Password updated".into(), response.header)
 }
 
@@ -215,7 +216,7 @@ pub fn user_grant_role(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let line = format!("Role {role} is granted to user {user}");
     let request = pb::AuthUserGrantRoleRequest { user, role };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     print_success(&ctl, line, response.header)
 }
 
@@ -227,7 +228,7 @@ pub fn user_revoke_role(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let line = format!("Role {role} is revoked from user {name}");
     let request = pb::AuthUserRevokeRoleRequest { name, role };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     print_success(&ctl, line, response.header)
 }
 
@@ -237,7 +238,7 @@ pub fn role_add(call: &mut Call) -> Result<(), Exit> {
 
     let ctl = Ctl::open(call)?;
     let request = pb::AuthRoleAddRequest { name: name.clone() };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("Role {name} created"), response.header)
 }
 
@@ -247,7 +248,7 @@ pub fn role_delete(call: &mut Call) -> Result<(), Exit> {
 
     let ctl = Ctl::open(call)?;
     let request = pb::AuthRoleDeleteRequest { role: role.clone() };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("Role {role} deleted"), response.header)
 }
 
@@ -257,7 +258,7 @@ pub fn role_get(call: &mut Call) -> Result<(), Exit> {
 
     let ctl = Ctl::open(call)?;
     let request = pb::AuthRoleGetRequest { role: role.clone() };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Role(&role, &response))
 }
 
@@ -265,7 +266,8 @@ pub fn role_get(call: &mut Call) -> Result<(), Exit> {
 pub fn role_list(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "role list command requires no arguments")?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().send(pb::AuthRoleListRequest {})).map_err(rpc_error)?;
+    let response =
+        ctl.block_on(ctl.timed_if_set().send(pb::AuthRoleListRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::Roles(&response))
 }
 
@@ -326,7 +328,7 @@ pub fn role_grant_permission(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let perm = Permission { perm_type: perm_type as i32, key, range_end };
     let request = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm: Some(perm) };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("Role {role} updated"), response.header)
 }
 
@@ -351,6 +353,6 @@ pub fn role_revoke_permission(call: &mut Call) -> Result<(), Exit> {
     let line = format!("Permission of {target} is revoked from role {role}");
 
     let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     print_success(&ctl, line, response.header)
 }

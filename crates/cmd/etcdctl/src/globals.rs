@@ -28,8 +28,6 @@ const SEND_BYTES_DEFAULT: i64 = 2 << 20;
 /// it prints hints about failing endpoints.
 const HINT_DELAY: Duration = Duration::from_secs(1);
 /// Stands for `--command-timeout=0`: ten years, which can be added to any instant without overflow.
-/// Go's `txn`, `user` and `role` commands never time out, so there must be a way to turn the limit
-/// off.
 const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The global flags. Hidden from help texts; `etcdctl options` shows them.
@@ -369,7 +367,8 @@ impl Ctl {
         tokio::time::timeout(self.timeout, future).await.unwrap_or(Err(Error::TIMED_OUT))
     }
 
-    /// Returns a client that has a deadline only if the user set `--command-timeout`.
+    /// Returns a client that has a deadline only if the user set `--command-timeout`, for the
+    /// commands that wait without a limit in Go's etcdctl.
     pub fn timed_if_set(&self) -> Client {
         if self.timeout_given { self.timed() } else { self.client.clone() }
     }
@@ -596,7 +595,10 @@ fn endpoints(parsed: &Parsed) -> Result<Vec<String>, Exit> {
     if !found.is_empty() {
         return Ok(found);
     }
-    Ok(parsed.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned()).collect())
+
+    // `$(cat FILE)` puts each endpoint on its own line.
+    let lines = parsed.list("endpoints").iter().flat_map(|item| item.trim().split('\n'));
+    Ok(lines.map(|endpoint| endpoint.trim().to_owned()).collect())
 }
 
 fn validate_tls_flags(parsed: &Parsed) -> Result<(), Exit> {

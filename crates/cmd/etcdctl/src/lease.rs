@@ -78,14 +78,15 @@ pub fn time_to_live(call: &mut Call) -> Result<(), Exit> {
 
     let ctl = Ctl::open(call)?;
     let request = pb::LeaseTimeToLiveRequest { id, keys };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::TimeToLive(&response, keys))
 }
 
 /// Runs `lease list`.
 pub fn list(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().send(pb::LeaseLeasesRequest {})).map_err(rpc_error)?;
+    let response =
+        ctl.block_on(ctl.timed_if_set().send(pb::LeaseLeasesRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::Leases(&response))
 }
 
@@ -99,7 +100,7 @@ pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
 
     let ctl = Ctl::open(call)?;
     if once {
-        let response = ctl.block_on(ctl.timed().keep_alive_once(id)).map_err(rpc_error)?;
+        let response = ctl.block_on(ctl.timed_if_set().keep_alive_once(id)).map_err(rpc_error)?;
         if response.ttl <= 0 {
             return Err(Exit::with(2, api::Error::LeaseNotFound.message()));
         }
