@@ -75,6 +75,12 @@ struct Outcome {
     interrupted: bool,
 }
 
+/// Refuses a word that may be meant as a load or an endpoint.
+fn refuse_arguments(call: &Call) -> Result<(), Exit> {
+    let remedy = "give a load with --load, and members with --endpoints=URL,URL";
+    call.parsed.refuse_args_if(remedy, |word| word.parse::<u64>().is_err())
+}
+
 /// Maps `--load` to an index into a check's `LOADS` table, from 0 (small) to 3 (xLarge).
 fn load_index(call: &Call) -> Result<usize, Exit> {
     match call.parsed.text("load") {
@@ -91,7 +97,7 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     // Requests per second and number of clients, for each `--load`.
     const LOADS: [(u64, usize); 4] = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)];
 
-    call.parsed.refuse_args_after(0)?;
+    refuse_arguments(call)?;
     let (rate, clients) = LOADS[load_index(call)?];
     let prefix = call.parsed.text("prefix").to_owned();
 
@@ -162,7 +168,7 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     const LOADS: [(u64, usize); 4] =
         [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
 
-    call.parsed.refuse_args_after(0)?;
+    refuse_arguments(call)?;
     let (pairs, clients) = LOADS[load_index(call)?];
     let prefix = call.parsed.text("prefix").to_owned();
 

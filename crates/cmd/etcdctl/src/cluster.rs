@@ -5,6 +5,7 @@ use crate::globals::Ctl;
 use crate::kv::rpc_error;
 use crate::log;
 use crate::output::{Format, Health, Output};
+use crate::targets;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use cli::progress::Progress;
@@ -32,30 +33,10 @@ pub static MEMBER_LIST_FLAGS: &[Flag] =
     &[Flag::new("consistency", Kind::Text, "l", "Linearizable(l) or Serializable(s)")
         .completions(&["l", "s"])];
 
-/// Returns the endpoints to query: those of all members with `--cluster`, otherwise the configured
-/// ones.
-fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
-    if !call.parsed.is_true("cluster") {
-        // Keep the user's spelling of the endpoints, unless they come from DNS discovery.
-        return Ok(match call.parsed.text("discovery-srv") {
-            "" => call.parsed.list("endpoints").to_vec(),
-            _ => ctl.client.endpoints().to_vec(),
-        });
-    }
-
-    let request = pb::MemberListRequest { linearizable: true };
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(|e| {
-        Exit::error(format!("failed to fetch endpoints from etcd cluster member list: {e}"))
-    })?;
-    Ok(response.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
-}
-
 /// Runs `endpoint health`.
 pub fn health(call: &mut Call) -> Result<(), Exit> {
-    call.parsed.refuse_args_after(0)?;
-
     let ctl = Ctl::open_lenient(call)?;
-    let endpoints = endpoints(call, &ctl)?;
+    let endpoints = targets::endpoints(call, &ctl)?;
 
     let client = ctl.client.with_observer(log::attempt_observer("client"));
     let clients: Vec<_> =
@@ -149,13 +130,11 @@ async fn active_alarms(client: &Client) -> String {
 
 /// Runs `endpoint status`.
 pub fn status(call: &mut Call) -> Result<(), Exit> {
-    call.parsed.refuse_args_after(0)?;
-
     let ctl = Ctl::open(call)?;
 
     let mut responses = Vec::new();
     let mut has_failed = false;
-    for endpoint in endpoints(call, &ctl)? {
+    for endpoint in targets::endpoints(call, &ctl)? {
         let client = ctl.client.with_endpoint(&endpoint).with_timeout(ctl.timeout());
         match ctl.block_on(client.send(pb::StatusRequest {})) {
             Ok(response) => responses.push((endpoint, response)),
@@ -172,14 +151,14 @@ pub fn status(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `endpoint hashkv`.
 pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
-    call.parsed.refuse_args_after(0)?;
+    call.parsed.refuse_args_if("give a revision with --rev", |word| word.parse::<u64>().is_ok())?;
 
     let ctl = Ctl::open(call)?;
     let request = pb::HashKvRequest { revision: call.parsed.int("rev") };
 
     let mut responses = Vec::new();
     let mut last_error: Option<Error> = None;
-    for endpoint in endpoints(call, &ctl)? {
+    for endpoint in targets::endpoints(call, &ctl)? {
         let client = ctl.client.with_endpoint(&endpoint).with_timeout(ctl.timeout());
         match ctl.block_on(client.send(request)) {
             Ok(response) => responses.push((endpoint, response)),
@@ -199,10 +178,8 @@ pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `defrag`.
 pub fn defrag(call: &mut Call) -> Result<(), Exit> {
-    call.parsed.refuse_args_after(0)?;
-
     let ctl = Ctl::open(call)?;
-    let all = endpoints(call, &ctl)?;
+    let all = targets::endpoints(call, &ctl)?;
 
     let mut has_failed = false;
     for (n, endpoint) in all.iter().enumerate() {

@@ -44,6 +44,7 @@ mod recover;
 mod replace;
 mod runtime;
 mod snapshot;
+mod targets;
 mod text;
 mod top;
 mod txn;

@@ -20,7 +20,7 @@ pub static FLAGS: &[Flag] = &[Flag::new(
 
 /// Runs `defrag --data-dir DIR`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    call.parsed.refuse_args_after(0)?;
+    file::refuse_second_directory(call)?;
 
     let dir = call.parsed.text("data-dir").to_owned();
     let db = Path::new(&dir).join("member/snap/db");

@@ -202,6 +202,17 @@ pub fn db_error_at(path: &Path) -> impl Fn(Error) -> Exit + Copy + '_ {
     }
 }
 
+/// Refuses an argument that names a directory other than `--data-dir`, alone or as the part of
+/// that path after a space.
+pub fn refuse_second_directory(call: &Call) -> Result<(), Exit> {
+    let data_dir = call.parsed.text("data-dir");
+    let is_another = |word: &str| {
+        let is_cut = Path::new(&format!("{data_dir} {word}")).exists();
+        is_cut || (Path::new(word).is_dir() && Path::new(word) != Path::new(data_dir))
+    };
+    call.parsed.refuse_args_if("give one --data-dir, in quotes if it has spaces", is_another)
+}
+
 /// Gives all files of a member the owner of its `member` directory. Otherwise the server could not
 /// open those that root has created.
 pub fn restore_owner(layout: &member::Layout) -> Result<(), Exit> {

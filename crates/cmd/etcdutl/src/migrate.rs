@@ -46,7 +46,7 @@ const fn minor(major: u64, minor: u64) -> Version {
 
 /// Runs `migrate --data-dir DIR --target-version X.Y`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    call.parsed.refuse_args_after(0)?;
+    file::refuse_second_directory(call)?;
 
     let target = parse_target(call.parsed.text("target-version")).map_err(Exit::arguments)?;
     let dir = Path::new(call.parsed.text("data-dir"));

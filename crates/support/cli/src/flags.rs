@@ -197,22 +197,43 @@ impl Parsed {
     ///
     /// # Errors
     /// Exits with code 128, naming the first such argument.
-    pub fn refuse_args_in(&self, mut indexes: Range<usize>) -> Result<(), Exit> {
-        let switch_value = |index: usize| {
-            if self.is_switch_value(index) { boolean(&self.args[index]) } else { None }
-        };
-        let has_meaning =
-            |index: &usize| !self.args[*index].is_empty() && switch_value(*index) != Some(true);
-        let Some(index) = indexes.find(has_meaning) else { return Ok(()) };
+    pub fn refuse_args_in(&self, indexes: Range<usize>) -> Result<(), Exit> {
+        let remedy =
+            "put a value that has spaces in quotes, and separate a flag's items with commas";
+        self.refuse(indexes, remedy, |_| true)
+    }
 
-        let remedy = match switch_value(index) {
-            Some(_) => "to turn a flag off, write --FLAG=false",
-            None => {
-                "put a value that has spaces in quotes, and separate a flag's items with commas"
-            }
-        };
-        let arg = gocompat::quote(&self.args[index]);
-        Err(Exit::arguments(format!("unexpected argument {arg}; {remedy}")))
+    /// For a command without arguments: refuses `false` after a switch, and the words for which
+    /// `has_meaning` holds. Any other is dropped, as in Go's tools.
+    ///
+    /// # Errors
+    /// Exits with code 128, naming the first such argument and the `remedy`.
+    pub fn refuse_args_if(
+        &self,
+        remedy: &str,
+        has_meaning: impl Fn(&str) -> bool,
+    ) -> Result<(), Exit> {
+        self.refuse(0..self.args.len(), remedy, has_meaning)
+    }
+
+    fn refuse(
+        &self,
+        indexes: Range<usize>,
+        remedy: &str,
+        has_meaning: impl Fn(&str) -> bool,
+    ) -> Result<(), Exit> {
+        for index in indexes {
+            let arg = &self.args[index];
+            let remedy = match boolean(arg).filter(|_| self.is_switch_value(index)) {
+                Some(false) => "to turn a flag off, write --FLAG=false",
+                None if !arg.is_empty() && has_meaning(&String::from_utf8_lossy(arg)) => remedy,
+                _ => continue,
+            };
+
+            let arg = gocompat::quote(arg);
+            return Err(Exit::arguments(format!("unexpected argument {arg}; {remedy}")));
+        }
+        Ok(())
     }
 
     /// Returns whether a positional argument is a boolean, such as `yes`, right after a switch,

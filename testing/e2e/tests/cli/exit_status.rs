@@ -93,7 +93,7 @@ fn surplus_or_unreadable_arguments_are_refused() {
         ("get a b c", r#"unexpected argument "c""#),
         ("del /a --prev-kv true", "would be the range end"),
         ("watch a echo hi", "put -- before a command"),
-        ("defrag 127.0.0.1:1", r#"unexpected argument "127.0.0.1:1""#),
+        ("defrag 127.0.0.1:2", r#"unexpected argument "127.0.0.1:2""#),
         ("endpoint health --cluster false", "--FLAG=false"),
         ("role grant-permission r read  /app --prefix", r#"unexpected argument "/app""#),
         ("user add alice:", "empty password"),
