@@ -9,7 +9,7 @@ use cli::{Call, Command, Exit, Flag, Program, eprint_line, parse, print_line, us
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, BufRead, BufReader, IsTerminal as _};
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// How long to look for lines after the last list while the input stays open. It covers a script
 /// that writes its lines one by one. Waiting for the end of the input would hang other callers.
 const SURPLUS_WAIT: Duration = Duration::from_millis(20);
-/// Maximum number of blank bytes that are skipped after the last list, because they may never end.
+/// Maximum number of bytes that are read after the last list, because they may never end.
 const SURPLUS_BYTES_MAX: usize = 1 << 20;
 
 /// Flags of `txn`.
@@ -47,7 +47,7 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
         refuse_surplus(input)?;
     }
 
-    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed_if_set().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Txn(&response))
 }
 
@@ -63,13 +63,15 @@ pub fn read(
     delete_delay: Duration,
 ) -> Result<pb::TxnRequest, Exit> {
     prompt("compares:");
-    let compare = input.read_list(compare)?;
+    let compare = input.read_list("compares", compare)?;
 
     prompt("success requests (get, put, del):");
-    let success = input.read_list(|line| request(program, line, delete_delay))?;
+    let success =
+        input.read_list("success requests", |line| request(program, line, delete_delay))?;
 
     prompt("failure requests (get, put, del):");
-    let failure = input.read_list(|line| request(program, line, delete_delay))?;
+    let failure =
+        input.read_list("failure requests", |line| request(program, line, delete_delay))?;
 
     Ok(pb::TxnRequest { compare, success, failure })
 }
@@ -92,19 +94,25 @@ impl<R: BufRead> Lines<R> {
         Lines { input, count: 0 }
     }
 
-    /// Parses each line with `item`, up to the next blank line.
-    fn read_list<T>(&mut self, item: impl Fn(Line) -> Result<T, Exit>) -> Result<Vec<T>, Exit> {
+    /// Parses each line of the list `name` with `item`, up to the next blank line.
+    fn read_list<T>(
+        &mut self,
+        name: &str,
+        item: impl Fn(Line) -> Result<T, Exit>,
+    ) -> Result<Vec<T>, Exit> {
         let mut items = Vec::new();
         loop {
             let mut line = Vec::new();
             self.input.read_until(b'\n', &mut line).map_err(read_error)?;
             // A final line without a newline is treated as EOF.
             if !line.ends_with(b"\n") {
-                return Err(Exit::input("EOF"));
+                return Err(Exit::input(format!(
+                    "EOF (the input ends before the empty line that must follow the {name})"
+                )));
             }
             self.count += 1;
 
-            let bytes = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line).trim_ascii();
+            let bytes = trim(line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line));
             if bytes.is_empty() {
                 return Ok(items);
             }
@@ -128,31 +136,41 @@ fn read_error(e: io::Error) -> Exit {
     Exit::input(e.to_string())
 }
 
-/// Fails if a line that is not blank follows the last list.
+/// Removes Unicode's white space from both ends, like Go's `strings.TrimSpace`.
+fn trim(bytes: &[u8]) -> &[u8] {
+    // The conversion does not change the length of white space.
+    let text = String::from_utf8_lossy(bytes);
+    let leading = text.len() - text.trim_start().len();
+    let trailing = text.len() - text.trim_end().len();
+
+    bytes.get(leading..bytes.len() - trailing).unwrap_or_default()
+}
+
+/// Fails if a line that may be a request follows the last list. A request has several words.
 fn refuse_surplus(mut lines: Lines<BufReader<cli::Stdin>>) -> Result<(), Exit> {
     let deadline = Instant::now() + SURPLUS_WAIT;
+    let is_ready =
+        || cli::Stdin.is_ready_within(deadline.saturating_duration_since(Instant::now()));
 
-    for _ in 0..SURPLUS_BYTES_MAX {
-        let time_left = deadline.saturating_duration_since(Instant::now());
-        if lines.input.buffer().is_empty()
-            && !cli::Stdin.is_ready_within(time_left).map_err(read_error)?
-        {
+    let mut rest = lines.input.buffer().to_vec();
+    lines.input.consume(rest.len());
+    while rest.len() < SURPLUS_BYTES_MAX && is_ready().map_err(read_error)? {
+        let chunk = lines.input.fill_buf().map_err(read_error)?;
+        let len = chunk.len();
+        if len == 0 {
             break;
         }
 
-        let rest = lines.input.fill_buf().map_err(read_error)?;
-        match rest.first() {
-            None => break,
-            Some(b'\n') => lines.count += 1,
-            Some(byte) if byte.is_ascii_whitespace() => {}
-            Some(_) => {
-                let bytes = rest.split(|byte| *byte == b'\n').next().unwrap_or(rest).trim_ascii();
-                return Err(Line { number: lines.count + 1, bytes }.refused(
-                    "it follows the failure requests; each empty line ends one of the three lists",
-                ));
-            }
+        rest.extend_from_slice(chunk);
+        lines.input.consume(len);
+    }
+
+    for (bytes, number) in rest.split(|byte| *byte == b'\n').map(trim).zip(lines.count + 1..) {
+        if bytes.iter().any(u8::is_ascii_whitespace) && !bytes.starts_with(b"#") {
+            return Err(Line { number, bytes }.refused(
+                "it follows the failure requests; each empty line ends one of the three lists",
+            ));
         }
-        lines.input.consume(1);
     }
     Ok(())
 }
@@ -170,7 +188,8 @@ fn compare(line: Line) -> Result<pb::Compare, Exit> {
         let value = gocompat::quote(value.unwrap_or_default().0);
         return Err(malformed(&format!("; got {target}({key}) {op} {value}")));
     };
-    if !rest.is_empty() {
+    // Go drops the rest of the line. With a quote, it is more of the value, or another comparison.
+    if rest.iter().any(|byte| b"\"`".contains(byte)) && !trim(rest).starts_with(b"#") {
         return Err(line.refused("text follows the value; write a quote inside it as \\\""));
     }
 
@@ -209,16 +228,17 @@ fn compare(line: Line) -> Result<pb::Compare, Exit> {
 /// Parses the key, operator and value after the opening parenthesis, like
 /// `fmt.Sscanf("%q) %s %q")`. Returns the parts parsed before the first error.
 fn parse_compare_parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Quoted<'_>>) {
-    let Some((key, rest)) = parse_quoted(rest.trim_ascii_start()) else {
+    let Some((key, rest)) = parse_quoted(trim(rest)) else {
         return (None, String::new(), None);
     };
-    let Some(rest) = rest.strip_prefix(b") ") else { return (Some(key), String::new(), None) };
+    let is_separated = |rest: &&[u8]| trim(rest).len() < rest.len();
+    let Some(rest) = rest.strip_prefix(b")").filter(is_separated).map(trim) else {
+        return (Some(key), String::new(), None);
+    };
 
-    let rest = rest.trim_ascii_start();
-    let op_end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-    let op = String::from_utf8_lossy(&rest[..op_end]).into_owned();
-
-    let value = parse_quoted(rest[op_end..].trim_ascii_start());
+    let text = String::from_utf8_lossy(rest);
+    let op = text.split(char::is_whitespace).next().unwrap_or_default().to_owned();
+    let value = rest.strip_prefix(op.as_bytes()).map(trim).and_then(parse_quoted);
     (Some(key), op, value)
 }
 
@@ -246,7 +266,20 @@ fn request(
     line: Line,
     delete_delay: Duration,
 ) -> Result<pb::RequestOp, Exit> {
-    let words = words(line.bytes).map_err(|reason| line.refused(reason))?;
+    let find = |name: &OsStr| {
+        let name = name.to_str().filter(|name| ["get", "put", "del"].contains(name))?;
+        program.root.commands.iter().find(|command| command.name() == name)
+    };
+
+    // A `#` begins a comment unless it can be the value or the range end, as in `put k #fff`.
+    let is_comment = |words: &[OsString], rest: &[u8]| {
+        let Some(command) = words.first().and_then(|name| find(name)) else { return false };
+        let needed = if command.name() != "put" && rest.starts_with(b"# ") { 1 } else { 2 };
+        let parsed = parse(&Vec::from_iter(command.flags), &words[1..]);
+        parsed.is_ok_and(|parsed| parsed.args.len() >= needed)
+    };
+
+    let words = words_until(line.bytes, is_comment).map_err(|reason| line.refused(reason))?;
     let text = line.text();
     let (name, rest) = match words.split_first() {
         Some((name, rest)) if !rest.is_empty() => (name, rest),
@@ -254,11 +287,10 @@ fn request(
     };
 
     let invalid = || Exit::input(format!("invalid txn request: {text}"));
-    let Some(name @ ("get" | "put" | "del")) = name.to_str() else { return Err(invalid()) };
-    let command = program.root.commands.iter().find(|c| c.name() == name).ok_or_else(invalid)?;
+    let command = find(name).ok_or_else(invalid)?;
+    let name = command.name();
 
-    let flags: Vec<&'static Flag> = command.flags.iter().collect();
-    let Ok(parsed) = parse(&flags, rest) else {
+    let Ok(parsed) = parse(&Vec::from_iter(command.flags), rest) else {
         eprint_line(local_usage(program, command));
         return Err(invalid());
     };
@@ -301,9 +333,17 @@ fn local_usage(program: &'static Program, command: &'static Command) -> String {
 /// # Errors
 /// Returns the reason if a quoted word is invalid, is not closed, or goes on after its end.
 pub fn words(line: &[u8]) -> Result<Vec<OsString>, &'static str> {
+    words_until(trim(line), |_, _| false)
+}
+
+/// Like [`words`], but stops at a `#` that stands alone or follows a quoted word, if `is_comment`
+/// holds for the words so far and the rest of the line.
+fn words_until(
+    mut rest: &[u8],
+    is_comment: impl Fn(&[OsString], &[u8]) -> bool,
+) -> Result<Vec<OsString>, &'static str> {
     let mut words = Vec::new();
     let mut open_quote = None;
-    let mut rest = line.trim_ascii_start();
     while let Some(first) = rest.first() {
         let (word, after) = match first {
             b'"' => parse_quoted(rest).ok_or(
@@ -330,12 +370,19 @@ pub fn words(line: &[u8]) -> Result<Vec<OsString>, &'static str> {
                 (word.to_vec(), after)
             }
         };
+        words.push(OsString::from_vec(word));
+        rest = after.trim_ascii_start();
+
+        let is_quoted = b"\"'".contains(first);
+        if let [b'#', more @ ..] = rest
+            && (is_quoted || more.first().is_none_or(u8::is_ascii_whitespace))
+            && is_comment(&words, rest)
+        {
+            break;
+        }
         if after.first().is_some_and(|byte| !byte.is_ascii_whitespace()) {
             return Err("text follows a closing quote; write a quote inside double quotes as \\\"");
         }
-
-        words.push(OsString::from_vec(word));
-        rest = after.trim_ascii_start();
     }
     Ok(words)
 }
@@ -376,6 +423,9 @@ mod tests {
             r#"del /share/"old report""#,
             r"del /share/old\ report",
             "del /a --prev-kv yes",
+            "put color dark #333",
+            r##"put "k" # note"##,
+            r##"put "k"#v"##,
         ] {
             let exit = read(format!("\nget k\n{line}\n\n\n")).unwrap_err();
             let start = format!("invalid txn line 3: {line} (");
@@ -391,6 +441,29 @@ mod tests {
 
         let clean = "ver(\"k\") = \"0\"\n\nput k v\n\n\n";
         assert_eq!(read(format!("\u{feff}{}", clean.replace('\n', "\r\n"))), read(clean.into()));
+    }
+
+    #[test]
+    fn comments_and_unicode_spaces_around_a_line_are_dropped() {
+        let read = |compare: &str, request: &str| {
+            let text = format!("{compare}\n\u{a0}\n{request}\n\u{3000}\n\n");
+            read(&crate::PROGRAM, &mut Lines::new(text.as_bytes()), |_| {}, Duration::ZERO).unwrap()
+        };
+
+        let compare = r#"val("k") = "v""#;
+        for request in [r#"put k "v w""#, "put k #fff", "put --lease 5 k '#'", "del k", "get a #b"]
+        {
+            for end in ["\u{a0}", " \u{3000}\u{85}", " # don't add --prefix", "\t# \"v\""] {
+                let saved = read(&format!("\u{a0}{compare}{end}"), &format!("{request}{end}"));
+                assert_eq!(saved, read(compare, request), "{request}{end}");
+            }
+        }
+        assert_eq!(read("val(\"k\")\t=\u{a0}\"v\"", "del k"), read(compare, "del k"));
+        assert_eq!(read(&format!("{compare};"), "put k 'v'#note"), read(compare, "put k v"));
+
+        let value = &read(compare, "put --lease 5 'k' #fff").success[0].request;
+        assert!(matches!(value, Some(Op::RequestPut(put)) if put.value == "#fff"), "{value:?}");
+        assert_eq!(trim(b"\xc2\xa0\xa0 \xff\xc2\xa0"), b"\xa0 \xff");
     }
 
     #[test]
