@@ -156,18 +156,22 @@ async fn follow(
             }
         }
 
-        let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        if is_progress(&response) {
-            print_line(format!("progress notify: {revision}"))?;
-        }
-        display.print(Output::Watch(&response))?;
-
-        if !command.is_empty() {
-            for event in &response.events {
-                run(command, event, revision)?;
-            }
-        }
+        // The connection must keep responding to pings while the command or the output blocks.
+        let command = command.to_vec();
+        let shown = tokio::task::spawn_blocking(move || show(&response, &command, display));
+        shown.await.map_err(Exit::error)??;
     }
+}
+
+/// Prints a response, and runs `command` for each of its events.
+fn show(response: &pb::WatchResponse, command: &[Vec<u8>], display: Printer) -> Result<(), Exit> {
+    let revision = response.header.as_ref().map_or(0, |header| header.revision);
+    if is_progress(response) {
+        print_line(format!("progress notify: {revision}"))?;
+    }
+    display.print(Output::Watch(response))?;
+
+    response.events.iter().try_for_each(|event| run(command, event, revision))
 }
 
 async fn progress_requested(progress: &mut Option<broadcast::Receiver<()>>) -> Option<()> {
