@@ -14,6 +14,7 @@ use crate::metrics::Metrics;
 use crate::output::Format;
 use crate::{cluster, learner, web};
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::{ClusterEvent, InspectRequest};
 use cli::{Call, Exit, Flag, Kind, eprint_line, print_line};
 use client::{Client, Error};
 use serde_json::{Value, json};
@@ -97,7 +98,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     // Find the old member, which an earlier run may have removed already.
     let ctl = Ctl::open_diagnosing(call)?;
     let members = ctl.block_on(list(&ctl.timed())).map_err(rpc_error)?;
-    let old = find_old(&members, &target, &urls).map_err(Exit::error)?;
+    let old =
+        find_old(&members, &target, &urls, || was_removed(&ctl, &target)).map_err(Exit::error)?;
     if old.is_none() {
         let has_new_voter = members.iter().any(|m| has_any_peer_url(m, &urls) && !m.is_learner);
         if has_new_voter {
@@ -145,11 +147,27 @@ fn has_any_peer_url(member: &pb::Member, urls: &[String]) -> bool {
     member.peer_ur_ls.iter().any(|url| urls.contains(url))
 }
 
+/// Returns whether an endpoint has seen the removal of the member with the name or ID `target`.
+fn was_removed(ctl: &Ctl, target: &str) -> bool {
+    let is_removal = |event: &ClusterEvent| {
+        let Some(name) = event.text.strip_suffix(" was removed") else { return false };
+        name == target || gocompat::parse_uint(target, 16, 64) == Ok(event.member_id)
+    };
+
+    let silent = ctl.timed().with_observer(std::sync::Arc::new(|_| {}));
+    silent.endpoints().iter().any(|endpoint| {
+        let inspected =
+            ctl.block_on(silent.with_endpoint(endpoint).send(InspectRequest::default()));
+        inspected.is_ok_and(|inspection| inspection.events.iter().any(is_removal))
+    })
+}
+
 /// Returns the member with the name or ID `target`, or `None` if an earlier run has removed it.
 fn find_old<'a>(
     members: &'a [pb::Member],
     target: &str,
     urls: &[String],
+    was_removed: impl Fn() -> bool,
 ) -> Result<Option<&'a pb::Member>, String> {
     let id = gocompat::parse_uint(target, 16, 64).ok();
     let mut found: Vec<_> =
@@ -160,8 +178,8 @@ fn find_old<'a>(
     }
 
     let occupant = members.iter().find(|m| has_any_peer_url(m, urls));
-    // The API cannot tell an interrupted replacement from a mistyped argument. Clusters normally
-    // have an odd number of voters, so an even number is taken as a replacement in progress.
+    // Clusters normally have an odd number of voters, so an even number beside a listed new member
+    // is taken as a replacement in progress.
     let voters = members.iter().filter(|m| !m.is_learner).count();
     let is_in_progress = voters.is_multiple_of(2);
 
@@ -174,11 +192,12 @@ fn find_old<'a>(
             ))
         }
         ([old], _) => Ok(Some(old)),
-        ([], None) if !is_in_progress => Err(format!(
+        ([], Some(new)) if !new.is_learner || is_in_progress => Ok(None),
+        ([], _) if was_removed() => Ok(None),
+        ([], _) => Err(format!(
             "no member has the name or ID {target}; if it was already removed, start the new \
-             member with --join"
+             member with --join, or use member add --learner and member promote"
         )),
-        ([], _) => Ok(None),
         _ => Err(format!("several members are named {target}; use the member ID")),
     }
 }
@@ -472,7 +491,8 @@ mod tests {
                 ..Default::default()
             };
             let members: Vec<_> = (1..).zip(names).map(member).collect();
-            find_old(&members, target, &[url.into()]).map(|old| old.map(|old| old.id))
+            find_old(&members, target, &[url.into()], || target == "z")
+                .map(|old| old.map(|old| old.id))
         };
 
         assert_eq!(find(&["x", "y", "z"], "z", "3"), Ok(Some(3)));
@@ -480,6 +500,7 @@ mod tests {
         assert_eq!(find(&["x", "y"], "z", "3"), Ok(None));
         assert_eq!(find(&["x", "y", "z", "z"], "z", "4"), Ok(Some(3)));
         assert_eq!(find(&["x", "y", "z", "w"], "z", "4"), Ok(Some(3)));
+        assert!(find(&["x", "y"], "w", "4").unwrap_err().starts_with("no member"));
         assert!(find(&["x", "y", "z"], "w", "4").unwrap_err().starts_with("no member"));
         assert!(find(&["x", "y", "z"], "z", "1").unwrap_err().starts_with("--peer-urls belong"));
         assert!(find(&["x", "z", "z"], "z", "4").unwrap_err().starts_with("several"));

@@ -326,6 +326,7 @@ fn membership_changes(previous: &Observation, current: &Observation) -> Vec<Even
     let mut events = Vec::new();
 
     for &id in previous.members.keys().filter(|id| !current.members.contains_key(id)) {
+        // `etcdctl member replace` looks for this text.
         let text = format!("{} was removed", previous.name(id));
         events.push(Event::change(Kind::Membership, id, text));
     }
