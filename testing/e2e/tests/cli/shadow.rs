@@ -447,6 +447,7 @@ async fn shadow_names_the_entry_of_each_planted_bug() {
         let first = cause.trim_start_matches("entry ").trim_start_matches("one of the entries ");
         assert!(first.starts_with(&format!("{index} ({kind})")), "{mutant} at {index}:\n{report}");
         assert!(!report.contains("secret"), "{report}");
+        assert!(!report.contains("no later snapshot file"), "{report}");
     }
 }
 

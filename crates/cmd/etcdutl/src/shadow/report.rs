@@ -243,7 +243,8 @@ impl Report {
             text += "To compare all keys, run the shadow for longer, or allow a hash with \
                      --hash-interval.\n";
         }
-        if self.snapshots == 0 {
+        // A file with a difference is not counted.
+        if self.snapshots == 0 && self.differences.is_empty() {
             text += "Leases, users and roles were not compared, because no later snapshot file \
                      appeared in --snapshot.\n";
         }
