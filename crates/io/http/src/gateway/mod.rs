@@ -160,16 +160,23 @@ async fn decode_json(descriptor: MessageDescriptor, value: Bytes) -> Result<Byte
     }
 }
 
-/// Forwards the requests of a stream until the input or the call ends. As in grpc-gateway, invalid
-/// JSON silently ends the input while responses continue. Exceeding a memory limit fails the call,
+/// Forwards the requests of a stream until the input or the call ends. As in grpc-gateway, a later
+/// request that is invalid ends the input while responses continue. An invalid first one fails the
+/// call, which would otherwise never respond. Exceeding a memory limit fails the call,
 /// because valid requests would otherwise be lost silently.
 async fn forward_requests(
     mut values: ValueReader,
     descriptor: MessageDescriptor,
     out: mpsc::Sender<Bytes>,
 ) -> Result<(), Status> {
+    let mut is_first = true;
     while let Some(value) = values.next().await? {
-        let Ok(message) = decode_json(descriptor.clone(), value).await else { break };
+        let message = match decode_json(descriptor.clone(), value).await {
+            Ok(message) => message,
+            Err(reason) if is_first => return Err(Status::invalid_argument(reason)),
+            Err(_) => break,
+        };
+        is_first = false;
 
         let request = with_reservation(values.owner(), message)?;
         if out.send(request).await.is_err() {
