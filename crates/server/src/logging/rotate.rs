@@ -138,6 +138,19 @@ impl RotatingFile {
         Ok(rotating)
     }
 
+    /// Like [`RotatingFile::open`], but first creates the directory, and rotates a file that this
+    /// user may not write, as lumberjack does.
+    ///
+    /// # Errors
+    /// Fails like `open`, or if the directory or the file cannot be changed.
+    pub fn open_or_replace(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
+        create_parent(path)?;
+        if path.is_file() && open_for_append(path, 0o600).is_err() {
+            fs::rename(path, backup_name(path, &rotation, &ZonedDateTime::now()))?;
+        }
+        RotatingFile::open(path, rotation)
+    }
+
     fn request_cleanup(&self) {
         // Ignore the result, because the cleanup thread keeps receiving until this sender is
         // dropped.
@@ -169,10 +182,7 @@ impl RotatingFile {
 
         match fs::rename(&self.path, backup) {
             // The file or its directory was deleted. Create them again, as lumberjack does.
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                let dir = disk::parent_dir(&self.path);
-                fs::DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
-            }
+            Err(e) if e.kind() == io::ErrorKind::NotFound => create_parent(&self.path)?,
             result => result?,
         }
 
@@ -199,6 +209,10 @@ impl Write for RotatingFile {
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
     }
+}
+
+fn create_parent(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o755).create(disk::parent_dir(path))
 }
 
 fn open_for_append(path: &Path, mode: u32) -> io::Result<File> {
