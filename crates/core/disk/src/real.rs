@@ -46,6 +46,10 @@ impl Disk for RealDisk {
             .create_new(options.create_new)
             .mode(if options.mode == 0 { 0o600 } else { options.mode })
             .open(path)?;
+
+        if options.create || options.create_new {
+            platform::inherit_owner(path);
+        }
         Ok(Box::new(RealFile { file, disk: *self }))
     }
 
@@ -78,6 +82,7 @@ impl Disk for RealDisk {
         fs::DirBuilder::new().recursive(true).mode(mode).create(path)?;
 
         for created in missing.into_iter().rev() {
+            platform::inherit_owner(created);
             match self.sync_dir(crate::parent_dir(created)) {
                 // Ignore a denied sync of the parent directory, because its permissions can allow
                 // creating entries without allowing it to be opened.

@@ -61,7 +61,7 @@ pub use self_signed::{SelfSignedCert, self_signed_cert, self_signed_pem};
 pub use server::{Hello, Rejected, Server, ServerStream, peer_cert_names};
 pub use settings::{Pem, Settings, Version};
 pub use sni::MaskedStream;
-pub use store::{CertStore, Expiry};
+pub use store::{CertStore, Expiry, SKIPPED_REMEDY};
 pub use stream::Stream;
 pub use tokio_rustls::rustls::pki_types::ServerName;
 pub use x509::{CertNames, CertSummary, trusts_any_ca};

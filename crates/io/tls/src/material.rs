@@ -79,6 +79,8 @@ pub(crate) struct Material {
     pub revoked: Option<Arc<Revoked>>,
     /// The earliest expiry in each certificate file.
     pub expiries: BTreeMap<Part, (String, SystemTime)>,
+    /// Describes the certificates that were skipped in each file, if there are any.
+    pub skipped: BTreeMap<Part, String>,
 }
 
 /// The trusted certificates.
@@ -122,7 +124,9 @@ impl Material {
             }
             Part::TrustedCa if !trusted_ca.is_empty() || !pem.trusted_ca.is_empty() => {
                 let input = Input::new(trusted_ca, &pem.trusted_ca, "pem.trusted_ca");
-                let roots = Roots::parse(&input.read()?).map_err(|e| format!("{input}: {e}"))?;
+                let text = input.read()?;
+                let roots = Roots::parse(&text).map_err(|e| format!("{input}: {e}"))?;
+                self.record_skipped(part, input, &text);
                 self.record_expiry(part, input, roots.pool.certificates());
                 self.roots = Some(Arc::new(roots));
             }
@@ -153,7 +157,8 @@ impl Material {
             return Ok(None);
         }
 
-        let (leaf, chain) = read_chain(cert)?;
+        let cert_text = cert.read()?;
+        let (leaf, chain) = parse_chain(&cert_text, cert)?;
 
         let text = key.read()?;
         let block = find_private_key(&text, key)?;
@@ -173,8 +178,24 @@ impl Material {
         let issuers: Vec<_> =
             chain[1..].iter().filter_map(|der| Certificate::parse(der).ok()).collect();
         self.record_expiry(part, cert, issuers.iter().chain([&leaf]));
+        self.record_skipped(part, cert, &cert_text);
 
         Ok(Some(Arc::new(CertifiedKey::new(chain, signer))))
+    }
+
+    fn record_skipped(&mut self, part: Part, file: Input, text: &[u8]) {
+        self.skipped.remove(&part);
+
+        let lines = pem::skipped_lines(text, "CERTIFICATE");
+        if let [first, others @ ..] = &lines[..] {
+            let more = if others.is_empty() {
+                String::new()
+            } else {
+                format!(", and {} more", others.len())
+            };
+            let problem = format!("skipping the certificate at line {first} of {file}{more}");
+            self.skipped.insert(part, problem);
+        }
     }
 
     fn record_expiry<'a>(
@@ -253,12 +274,14 @@ fn find_private_key(text: &[u8], file: Input) -> Result<pem::Block, String> {
 }
 
 /// Returns the first certificate in a file, parsed, and all of its certificates in DER.
-fn read_chain(file: Input) -> Result<(Certificate, Vec<CertificateDer<'static>>), String> {
-    let text = file.read()?;
-    let certificates = pem::blocks(&text).filter(|block| block.label == "CERTIFICATE");
+fn parse_chain(
+    text: &[u8],
+    file: Input,
+) -> Result<(Certificate, Vec<CertificateDer<'static>>), String> {
+    let certificates = pem::blocks(text).filter(|block| block.label == "CERTIFICATE");
     let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.der.into()).collect();
 
-    let leaf = chain.first().ok_or_else(|| match pem::blocks(&text).next() {
+    let leaf = chain.first().ok_or_else(|| match pem::blocks(text).next() {
         None => format!("tls: failed to find any PEM data in certificate input ({file})"),
         Some(block) if block.label.ends_with("PRIVATE KEY") => format!(
             "tls: failed to find certificate PEM data in certificate input, but did find a \
@@ -278,7 +301,7 @@ fn read_chain(file: Input) -> Result<(Certificate, Vec<CertificateDer<'static>>)
 /// # Errors
 /// The file is unreadable or does not start with a valid certificate.
 pub fn read_cert_summary(file: &str) -> Result<CertSummary, String> {
-    let (leaf, _) = read_chain(Input::File(file))?;
+    let (leaf, _) = parse_chain(&read_file(file)?, Input::File(file))?;
     Ok(leaf.summary())
 }
 
@@ -287,6 +310,6 @@ pub fn read_cert_summary(file: &str) -> Result<CertSummary, String> {
 /// # Errors
 /// It is not, or the file is unreadable or does not start with a valid certificate.
 pub fn check_cert_host(file: &str, host: &str) -> Result<(), String> {
-    let (leaf, _) = read_chain(Input::File(file))?;
+    let (leaf, _) = parse_chain(&read_file(file)?, Input::File(file))?;
     leaf.verify_hostname(host)
 }

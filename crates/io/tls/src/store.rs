@@ -23,6 +23,9 @@ use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{oneshot, watch};
 
+/// What to do about a certificate that is [skipped](CertStore::skipped).
+pub const SKIPPED_REMEDY: &str =
+    "start its BEGIN and END lines in the first column, each on its own line, or remove it";
 /// A warning is logged when a loaded certificate expires in fewer than this many days.
 const EXPIRY_WARNING_DAYS: i64 = 30;
 const DAY_S: u64 = 86_400;
@@ -109,7 +112,7 @@ impl CertStore {
         let attempts =
             Part::ALL.map(|part| Attempt { part, stamps: part.stamps(&settings), failure: None });
         let material = Material::read(&settings)?;
-        warn_if_expiring(&material);
+        warn_about(&material);
 
         let revoked = watch::Sender::new(material.revoked.clone());
         let current = Current {
@@ -217,7 +220,7 @@ impl CertStore {
         }
 
         if has_reloaded {
-            warn_if_expiring(&material);
+            warn_about(&material);
             self.reloads.fetch_add(1, Ordering::Relaxed);
             tracing::info!(
                 "cert-file" = self.settings.cert,
@@ -350,6 +353,11 @@ impl CertStore {
         self.current.lock().error.clone()
     }
 
+    /// Describes the certificates in the files in use that are skipped, as they are by Go.
+    pub fn skipped(&self) -> Vec<String> {
+        self.material().skipped.values().cloned().collect()
+    }
+
     /// Returns the expiry of each certificate file in use.
     pub fn expiries(&self) -> Vec<Expiry> {
         let material = self.material();
@@ -381,7 +389,12 @@ fn days_to(not_after: SystemTime) -> i64 {
     }
 }
 
-fn warn_if_expiring(material: &Material) {
+/// Warns about certificates that are skipped, or expire soon.
+fn warn_about(material: &Material) {
+    for problem in material.skipped.values() {
+        tracing::warn!(hint = SKIPPED_REMEDY, "{problem}");
+    }
+
     for (file, not_after) in material.expiries.values() {
         let days = days_to(*not_after);
         if days < EXPIRY_WARNING_DAYS {

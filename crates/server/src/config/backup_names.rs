@@ -3,8 +3,10 @@
 //! Go etcd ignores these names, and backup scripts use them for their own settings. They belong to
 //! oxetcd only if the member has a URL to back up to or to restore from.
 
-use super::cli::LoadError;
-use super::table::{Flag, Section};
+use super::cli::{LoadError, flag_to_env};
+use super::harm;
+use super::keys::{self, KeyMatch};
+use super::table::{Config, Flag, Section};
 use crate::logging::{Level, LogRecord};
 
 /// Which of `--backup-url` and `--restore-url` are set.
@@ -32,29 +34,72 @@ impl BackupUrls {
         Some(LogRecord::new(Level::Warn, message).with_str("setting", spelling))
     }
 
-    /// Returns whether the member uses the part of oxetcd that `flag` configures. Ignoring a near
-    /// miss could then upload unencrypted data, delete backups early or restore the wrong state.
-    pub fn uses(self, flag: &Flag) -> bool {
-        flag.section == Section::Backup && (self.has_backup || self.has_restore)
+    /// Decides about the unknown file key or variable `name`. Returns whether it has been reported.
+    ///
+    /// # Errors
+    /// It resembles a backup setting, and has a value for it. Ignoring it could then stop the
+    /// backup, upload unencrypted data, delete backups early or restore the wrong state.
+    pub fn check_near_miss(
+        self,
+        (name, value): (&str, &str),
+        is_file_key: bool,
+        config: &mut Config,
+        logs: &mut Vec<LogRecord>,
+    ) -> Result<bool, LoadError> {
+        let Some(flag) = self.resembled(name).filter(|_| !is_one_of(value, OFF)) else {
+            return Ok(false);
+        };
+        let right = if is_file_key { flag.file_key() } else { flag_to_env(flag.name) };
+        let remedy = format!("rename it to {right}, or remove it");
+
+        // Without a URL, a variable may belong to a backup script, but the file is the member's.
+        let is_used = self.has_backup || self.has_restore;
+        let is_own = is_used || (is_file_key && harm::is_protection(flag));
+        if flag.section == Section::Backup && is_own && fits(flag, name, value) {
+            return Err(LoadError::Verify(format!("{name} is not a setting; {remedy}")));
+        }
+
+        let is_reported = harm::is_protection(flag) && (is_used || fits(flag, name, value));
+        if is_reported {
+            harm::report(config, logs, format!("ignoring {name}, which is not a setting"), remedy);
+        }
+        Ok(is_reported)
     }
 
-    /// Returns whether an unknown file key or variable sounds like it should protect the backup.
-    pub fn suggests_key(self, name: &str) -> bool {
-        let name = super::keys::normalize(name);
-        let names_key =
-            ["recipient", "crypt", "keyfile", "passphrase"].iter().any(|word| name.contains(word));
-        self.has_backup && name.starts_with("backup") && names_key
+    /// Returns the one of oxetcd's own settings that `name` may be meant for.
+    fn resembled(self, name: &str) -> Option<&'static Flag> {
+        if let KeyMatch::Setting(flag) | KeyMatch::Typo(flag) = keys::match_key(name) {
+            return flag.is_extension().then_some(flag);
+        }
+
+        let is_of_backup = self.has_backup && keys::normalize(name).starts_with("backup");
+        let names_key = has_word(name, &["recipient", "crypt", "keyfile", "passphrase"]);
+        Flag::lookup("backup-recipients").filter(|_| is_of_backup && names_key)
     }
 }
 
-/// Returns whether a file key that nearly names `flag` is an error even without a URL, because the
-/// URL's key may be misspelled too.
-pub fn is_critical(flag: &Flag) -> bool {
-    flag.name.starts_with("restore-")
-        || matches!(flag.name, "backup-recipients" | "backup-auth-key-file")
+/// The values with which scripts turn something off and on.
+const OFF: &[&str] = &["", "false", "no", "off", "none", "disabled"];
+const ON: &[&str] = &["true", "yes", "on", "enabled"];
+
+fn is_one_of(value: &str, words: &[&str]) -> bool {
+    words.contains(&value.trim().trim_matches(['"', '\'']).to_lowercase().as_str())
 }
 
-/// Returns the error for the name `given`, which resembles the name `right`.
-pub fn near_miss(given: &str, right: &str) -> LoadError {
-    LoadError::Verify(format!("{given} is not a setting; rename it to {right}, or remove it"))
+fn has_word(name: &str, words: &[&str]) -> bool {
+    words.iter().any(|word| keys::normalize(name).contains(word))
+}
+
+/// Returns whether the `value` that was given under `name` could be one of `flag`.
+fn fits(flag: &Flag, name: &str, value: &str) -> bool {
+    match flag.name {
+        "backup-url" | "restore-url" => value.contains("://"),
+        // Any text can be a key, but under a name like `ENCRYPTION`, most names a cipher.
+        "backup-recipients" | "backup-auth-key-file" => {
+            let is_switch = is_one_of(value, ON) || gocompat::parse_bool(value.trim()).is_ok();
+            let is_named_key = has_word(name, &["recip", "key", "passphrase"]) && !is_switch;
+            is_named_key || value.contains(['/', '.']) || value.contains("age1")
+        }
+        _ => flag.set(&mut Config::default(), value).is_ok(),
+    }
 }

@@ -5,11 +5,10 @@
 //! configuration file is given, it replaces flags and environment variables. Otherwise each setting
 //! comes from its flag or its environment variable. Setting them differently is an error.
 
-use super::backup_names::{self, BackupUrls};
-use super::keys::{self, KeyMatch};
+use super::backup_names::BackupUrls;
 use super::removed::{REMOVED, Removed, Sources};
 use super::table::{Config, FLAGS, Flag, IGNORED};
-use super::{RAFT_TIMEOUT_MIN, defaults, file};
+use super::{RAFT_TIMEOUT_MIN, defaults, file, harm, keys};
 use crate::logging::{Level, LogRecord};
 use gocompat::flag::{ParseError, Scanner};
 use gocompat::quote;
@@ -136,7 +135,7 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
         result
     };
 
-    loaded.failure = result.err();
+    loaded.failure = result.and_then(|()| harm::check_paths(&mut loaded.config, &mut logs)).err();
     loaded.logs = logs;
 
     // The flags are listed already, because Go etcd refuses them even beside a file.
@@ -449,7 +448,7 @@ fn contradicts_flag(config: &Config, flag: &str, value: &str) -> bool {
 }
 
 fn check_env(
-    config: &Config,
+    config: &mut Config,
     given: &BTreeSet<&'static str>,
     variables: &BTreeMap<&str, &str>,
     urls: BackupUrls,
@@ -469,16 +468,8 @@ fn check_env(
             continue;
         }
 
-        if let KeyMatch::Setting(flag) | KeyMatch::Typo(flag) = keys::match_key(name)
-            && urls.uses(flag)
-            && !value.is_empty()
-        {
-            return Err(backup_names::near_miss(name, &flag_to_env(flag.name)));
-        }
-
-        if urls.suggests_key(name) && !value.is_empty() {
-            let right = "ETCD_BACKUP_RECIPIENTS or ETCD_BACKUP_AUTH_KEY_FILE";
-            return Err(backup_names::near_miss(name, right));
+        if urls.check_near_miss((name, value), false, config, logs)? {
+            continue;
         }
 
         if *name == "ETCD_VERSION" {
@@ -540,6 +531,7 @@ fn from_file(config: &mut Config, path: &str, logs: &mut Vec<LogRecord>) -> Resu
     })?;
     let given = file::read_with_sources(&contents, config, logs)?;
     warn_deprecated(config, |flag| given.contains(flag), logs);
+    config.self_signed_cert_validity = config.self_signed_cert_validity.max(1);
 
     let uses_discovery = !config.discovery_srv.is_empty() || !config.discovery_endpoints.is_empty();
     if uses_discovery && config.initial_cluster == super::table::DEFAULT_INITIAL_CLUSTER {

@@ -79,8 +79,8 @@ fn write_introduction(out: &mut String) {
     );
     put!(
         out,
-        "* Keys are case-insensitive. If a key is repeated, the last value wins. See [unknown \
-         keys](#unknown-keys)."
+        "* Keys are case-insensitive. If a key is repeated, the last value wins. See [ignored \
+         settings](#ignored-settings)."
     );
     put!(
         out,
@@ -127,7 +127,7 @@ fn write_flag_tables(out: &mut String) {
                 out,
                 "| {name} | {} | {variable} | {} | {help} |",
                 cell(flag.default),
-                cell(flag.key)
+                cell(&if flag.key.is_empty() { String::new() } else { flag.file_key() })
             );
         }
     }
@@ -156,19 +156,26 @@ fn write_removed_table(out: &mut String) {
 }
 
 const UNKNOWN_KEYS: &str = "
-## Unknown keys
+## Ignored settings
 
-A key that Go etcd does not know is ignored, with a warning that names the right key if there is one.
+An unknown key is ignored, with a warning that names the right key if there is one. So are the keys of a section that is
+repeated later. Input that should protect data or access is never just ignored:
 
-* It prevents the start if ignoring it would do harm: if it would restrict access to a TLS listener, like \
-                            `client-cert-auth: true`
-  at the top level, or if it names a directory with a WAL while the member would otherwise start empty.
-* It also prevents the start if it resembles a `restore-*` setting, `backup-recipients` or \
-                            `backup-auth-key-file`. With a backup or
-  restore URL, so does any key or variable that resembles a `backup-*` or `restore-*` setting.
-* A value may be written as on the command line (`10m`, `'true'`, `a,b`), as a list where Go \
+| Input | Prevents the start | Otherwise |
+|---|---|---|
+| A misplaced key, or one that a repeated section omits | if it would restrict access to a TLS listener, or names the member's data | |
+| A key that overrides such a setting | | reported |
+| Quotes, a comment or white space around the data directory | if only the cleaned path has a WAL | reported |
+| A near miss of a backup or restore setting, such as `backup_url` | if its value fits the setting, and it is a file key for a URL or a key, or a URL is set | reported |
+| A near miss of `audit-log-path` or `limits-file` | | reported |
+| A certificate that is indented or damaged, and so skipped | | reported |
+| What a rollback would drop or refuse: a key with dots, an empty `peer-transport-security`, `\\/`, `%YAML 1.2` | | reported |
+
+The start, `--check-config` and `etcdctl check doctor` each give the report.
+
+A value may be written as on the command line (`10m`, `'true'`, `a,b`), as a list where Go \
                             requires a comma-separated
-  string, and as a mapping for `feature-gates`. Go etcd rejects these forms, so they cause a \
+string, and as a mapping for `feature-gates`. Go etcd rejects these forms, so they cause a \
                             warning too.
 ";
 

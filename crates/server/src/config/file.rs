@@ -3,17 +3,22 @@
 //! A first pass reads it as Go's `sigs.k8s.io/yaml` does: keys match in any case, and the last of
 //! repeated keys wins. It also accepts values of the wrong type that are valid for the flag, such
 //! as `10m` for a duration. A second pass warns about the keys that Go ignores, and names the
-//! setting that each was probably meant for (see `keys`).
+//! setting that each was probably meant for (see `keys`). A third one looks at the values that a
+//! repeated key has replaced.
 
-use super::backup_names::{self, BackupUrls};
+use super::backup_names::BackupUrls;
 use super::cli::LoadError;
-use super::has_wal;
+use super::harm;
 use super::keys::{self, KeyMatch};
 use super::removed::{Removed, Sources, Successor};
-use super::table::{Config, FLAGS, Flag, Slot};
+use super::table::{Config, FLAGS, Flag, Section, Slot};
 use super::yaml::{self, Rules};
 use crate::logging::{Level, LogRecord};
 use serde_json::{Map, Value};
+use std::collections::BTreeSet;
+
+/// Syntax that only Go's reader refuses, each with a variant that ours refuses in the same places.
+const NEWER_SYNTAX: [(&str, &str); 2] = [("\\/", "\\?"), ("%YAML 1.2", "%YAML 9.9")];
 
 /// Applies the file's settings to `config`.
 ///
@@ -42,9 +47,22 @@ pub fn read_with_sources(
         logs.push(LogRecord::new(Level::Warn, message));
     }
 
+    let text = String::from_utf8_lossy(contents);
+    for (syntax, invalid) in NEWER_SYNTAX {
+        if text.contains(syntax)
+            && yaml::parse(text.replace(syntax, invalid).as_bytes(), Rules::Go).is_err()
+        {
+            report_refused_by_go(config, logs, syntax);
+        }
+    }
+
     match document.value {
         Value::Null => Ok(Sources::default()),
         Value::Object(settings) => {
+            if settings.get("peer-transport-security").is_some_and(Value::is_null) {
+                report_refused_by_go(config, logs, "an empty peer-transport-security");
+            }
+
             let urls = BackupUrls::new(|name| {
                 let mut given = settings.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
                 given.any(|(_, value)| !value.is_null() && value != "")
@@ -53,12 +71,15 @@ pub fn read_with_sources(
                 config,
                 logs,
                 urls,
-                has_unused_backup_key: false,
+                written: BTreeSet::new(),
                 sources: Sources::default(),
                 unknown: Vec::new(),
             };
             reader.known_keys(&settings, "")?;
             reader.unknown_keys()?;
+            for earlier in &document.replaced {
+                reader.replaced_keys(earlier, "")?;
+            }
             Ok(reader.sources)
         }
         other => Err(decode_error(&format!(
@@ -66,6 +87,16 @@ pub fn read_with_sources(
             kind(&other)
         ))),
     }
+}
+
+fn report_refused_by_go(config: &mut Config, logs: &mut Vec<LogRecord>, what: &str) {
+    let problem = format!("the configuration file has {what}, which Go etcd refuses");
+    harm::report(config, logs, problem, "rewrite the file without it before a rollback".into());
+}
+
+/// Returns the setting with the dotted `path`, in lower case.
+fn flag_at(path: &str) -> Option<&'static Flag> {
+    FLAGS.iter().find(|flag| !flag.key.is_empty() && flag.key == path)
 }
 
 fn decode_error(text: &str) -> LoadError {
@@ -76,7 +107,8 @@ struct Reader<'a> {
     config: &'a mut Config,
     logs: &'a mut Vec<LogRecord>,
     urls: BackupUrls,
-    has_unused_backup_key: bool,
+    /// The IDs of the settings that have a value, even an empty one.
+    written: BTreeSet<&'static str>,
     sources: Sources,
     /// Dotted paths and values of the configuration file keys that Go etcd would ignore, saved for
     /// `unknown_keys`.
@@ -95,19 +127,26 @@ impl<'a> Reader<'a> {
             let written = format!("{prefix}{key}");
             let path = written.to_lowercase();
             let child_prefix = format!("{path}.");
-            let flag = FLAGS.iter().find(|flag| !flag.key.is_empty() && flag.key == path);
+            let flag = flag_at(&path);
             let is_section = FLAGS.iter().any(|flag| flag.key.starts_with(&child_prefix));
+
+            if key.contains('.') && (flag.is_some() || is_section) && !value.is_null() {
+                let problem = format!("applying the flat file key {key}, which Go etcd ignores");
+                let nested = flag.map_or("nested keys".into(), Flag::file_key);
+                let remedy = format!("write it as {nested}, or a rollback drops it");
+                harm::report(self.config, self.logs, problem, remedy);
+            }
 
             match (flag, value) {
                 // A known key or section without a value changes nothing.
                 (_, Value::Null) if flag.is_some() || is_section => {}
                 (Some(flag), _) if let Some(warning) = self.urls.unused_warning(flag, &written) => {
-                    self.has_unused_backup_key = true;
                     self.logs.push(warning);
                 }
                 (Some(flag), _) => {
                     let warning = apply_setting_leniently(flag, value, self.config)?;
                     self.logs.extend(warning);
+                    self.written.insert(flag.id());
 
                     // A key with an empty string, as in etcd's sample file, does not count as set,
                     // so it cannot conflict with another spelling of the same setting.
@@ -140,18 +179,22 @@ impl<'a> Reader<'a> {
     /// Warns about each configuration file key that Go etcd would ignore.
     fn unknown_keys(&mut self) -> Result<(), LoadError> {
         for (path, value) in std::mem::take(&mut self.unknown) {
+            let text = flag_text(value).unwrap_or_default();
+            if self.urls.check_near_miss((&path, &text), true, self.config, self.logs)? {
+                continue;
+            }
+
             let record = match keys::match_key(&path) {
                 KeyMatch::Removed(removed) => self.removed_key(&path, removed, value),
-                // Files that were written for Go etcd do not mean oxetcd's own settings.
-                KeyMatch::Setting(flag) | KeyMatch::Typo(flag) if flag.is_extension() => {
-                    let is_url_of_unused = flag.name == "backup-url" && self.has_unused_backup_key;
-                    if self.urls.uses(flag) || backup_names::is_critical(flag) || is_url_of_unused {
-                        return Err(backup_names::near_miss(&path, flag.key));
-                    }
-                    ignored_key_warning(&path, Some(flag))
-                }
                 KeyMatch::Setting(flag) | KeyMatch::Typo(flag) => {
-                    if let Some(harm) = self.harm_of_ignoring(flag, value) {
+                    // A setting that is also in its right place overrides this key, except that
+                    // it must not hide the member's data.
+                    let is_overridden =
+                        self.sources.contains(flag.id()) && flag.section != Section::Member;
+                    if !flag.is_extension()
+                        && !is_overridden
+                        && let Some(harm) = self.harm_of_ignoring(flag, value)
+                    {
                         return Err(LoadError::Verify(format!(
                             "unknown configuration file key {path}: {harm}; write it as {}, or \
                              remove it",
@@ -160,14 +203,50 @@ impl<'a> Reader<'a> {
                     }
                     ignored_key_warning(&path, Some(flag))
                 }
-                KeyMatch::Unknown(_) if self.urls.suggests_key(&path) => {
-                    let right = "backup-recipients or backup-auth-key-file";
-                    return Err(backup_names::near_miss(&path, right));
-                }
                 KeyMatch::Unknown(similar) => ignored_key_warning(&path, similar),
             };
 
             self.logs.push(record);
+        }
+
+        Ok(())
+    }
+
+    /// Checks the settings that a repeated key or section has replaced.
+    fn replaced_keys(
+        &mut self,
+        earlier: &Map<String, Value>,
+        prefix: &str,
+    ) -> Result<(), LoadError> {
+        for (key, value) in earlier {
+            let path = format!("{prefix}{key}").to_lowercase();
+            let Some(flag) = flag_at(&path) else {
+                if let Value::Object(settings) = value {
+                    self.replaced_keys(settings, &format!("{path}."))?;
+                }
+                continue;
+            };
+
+            let is_overridden = self.written.contains(flag.id());
+            let problem = format!("a repeated configuration file key replaces {}", flag.file_key());
+            let remedy = "merge the repeated keys or sections into one";
+            match self.harm_of_ignoring(flag, value) {
+                Some(harm) if is_overridden => {
+                    harm::report(
+                        self.config,
+                        self.logs,
+                        format!("{problem}: {harm}"),
+                        remedy.into(),
+                    );
+                }
+                Some(harm) => {
+                    return Err(LoadError::Verify(format!("{problem}: {harm}; {remedy}")));
+                }
+                None if is_overridden || self.meant(flag, value).is_none() => {}
+                None => {
+                    self.logs.push(LogRecord::new(Level::Warn, &problem).with_str("hint", remedy));
+                }
+            }
         }
 
         Ok(())
@@ -206,49 +285,15 @@ impl<'a> Reader<'a> {
         value.is_null() || (is_default && self.sources.contains(flag.id()))
     }
 
-    /// Returns why the member must not start while it ignores a key that was meant for `flag`.
-    fn harm_of_ignoring(&self, flag: &Flag, value: &Value) -> Option<&'static str> {
+    /// Returns the configuration with `value` for `flag`, if that is valid and changes it.
+    fn meant(&self, flag: &Flag, value: &Value) -> Option<Config> {
         let mut meant = self.config.clone();
-        let is_valid = apply_setting_leniently(flag, value, &mut meant).is_ok();
-        if !is_valid || meant == *self.config {
-            return None;
-        }
+        apply_setting_leniently(flag, value, &mut meant).ok()?;
+        (meant != *self.config).then_some(meant)
+    }
 
-        if has_wal(&meant) && !has_wal(self.config) {
-            return Some("the member would start without the data that it names");
-        }
-
-        let config = &*self.config;
-        let (urls, requires_certificates) = match keys::tls_side(flag)? {
-            "client" => (
-                [
-                    &config.listen_client_urls[..],
-                    &config.listen_client_http_urls,
-                    &config.listen_metrics_urls,
-                ]
-                .concat(),
-                config.client_cert_auth || !config.trusted_ca_file.is_empty(),
-            ),
-            _ => (
-                config.listen_peer_urls.to_vec(),
-                config.peer_client_cert_auth || !config.peer_trusted_ca_file.is_empty(),
-            ),
-        };
-
-        // A CA that `client-cert-auth: false` accompanies was not meant to restrict access.
-        let is_declined = |name| self.sources.contains(name);
-        let restricts_access = match flag.name {
-            "client-cert-auth" | "peer-client-cert-auth" => !requires_certificates,
-            "trusted-ca-file" => !requires_certificates && !is_declined("client-cert-auth"),
-            "peer-trusted-ca-file" => {
-                !requires_certificates && !is_declined("peer-client-cert-auth")
-            }
-            name => flag.file_key().contains("allowed-") || name.ends_with("-crl-file"),
-        };
-
-        let uses_tls = urls.iter().any(|url| url.is_tls());
-        (restricts_access && uses_tls && !self.sources.contains(flag.id()))
-            .then_some("the member would accept the connections that it forbids")
+    fn harm_of_ignoring(&self, flag: &Flag, value: &Value) -> Option<&'static str> {
+        harm::of_ignoring(flag, &self.meant(flag, value)?, self.config, &self.sources)
     }
 }
 
@@ -258,7 +303,7 @@ fn ignored_key_warning(path: &str, similar: Option<&Flag>) -> LogRecord {
         .with_str("key", path)
         .with_str("hint", "correct the key, or remove it");
     match similar {
-        Some(flag) => record.with_str("did-you-mean", flag.file_key()),
+        Some(flag) => record.with_str("did-you-mean", &flag.file_key()),
         None => record,
     }
 }
@@ -288,7 +333,7 @@ fn apply_setting_leniently(
     config: &mut Config,
 ) -> Result<Option<LogRecord>, LoadError> {
     if lacks_unit(flag, value) {
-        return Ok(Some(missing_unit_warning(flag.file_key(), value)));
+        return Ok(Some(missing_unit_warning(&flag.file_key(), value)));
     }
 
     let Err(failure) = apply_setting(flag, value, config) else { return Ok(None) };
@@ -311,7 +356,7 @@ fn apply_setting_leniently(
         Level::Warn,
         "accepting a configuration file value that Go etcd would reject",
     )
-    .with_str("key", flag.file_key())
+    .with_str("key", &flag.file_key())
     .with_str("expected-type", go_type(flag))
     .with_str("hint", "convert the value before a rollback to Go etcd");
     Ok(Some(record))
@@ -356,6 +401,7 @@ fn apply_setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), 
             let nanoseconds = signed(value).filter(|number| *number >= 0 || !flag.is_extension());
             *field(config) = gocompat::clamp(nanoseconds.ok_or_else(wrong_type)?);
         }
+        Slot::State(field) if value == "" => *field(config) = flag.default.to_owned(),
         // Store these strings unchecked. `validate` rejects a bad `initial-cluster-state` later,
         // and a `v2-deprecation` from the file is never validated.
         Slot::Text(field) | Slot::State(field) | Slot::Fallback(field) | Slot::V2(field) => {
@@ -393,14 +439,12 @@ fn text<'a>(flag: &Flag, value: &'a Value) -> Result<&'a str, LoadError> {
 
 fn list(flag: &Flag, value: &Value) -> Result<Vec<String>, LoadError> {
     let items = value.as_array().ok_or_else(|| type_error(flag, value))?;
-    items
-        .iter()
-        .map(|item| {
-            item.as_str()
-                .map(str::to_owned)
-                .ok_or_else(|| mismatch(flag.key, &kind(item), "string"))
-        })
-        .collect()
+    let text = |item: &Value| match item {
+        Value::String(text) => Ok(text.clone()),
+        Value::Null => Ok(String::new()),
+        other => Err(mismatch(flag.key, &kind(other), "string")),
+    };
+    items.iter().map(text).collect()
 }
 
 fn unsigned(value: &Value) -> Option<u64> {

@@ -168,9 +168,8 @@ fn variants(flag: &Flag) -> Vec<String> {
     // Of the other settings, only the TLS ones have variants. Collect the names used for this one.
     let Some(side) = tls_side(flag) else { return Vec::new() };
     let leaves = match leaf {
-        // The TLS settings without a file key are the certificate revocation lists. Go etcd still
-        // reads them under their struct field names, such as `ClientTLSInfo.CRLFile`.
-        "" => vec!["crl-file", "client-crl-file"],
+        // Go etcd reads the revocation lists only under the names of their struct fields.
+        "crlfile" => vec!["crl-file", "client-crl-file"],
         "trusted-ca-file" => vec![leaf, "ca-file"],
         "allowed-cn" => vec![leaf, "cert-allowed-cn"],
         _ => vec![leaf],

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! No setting is dropped silently. `removed` maps the flags of older releases to their
-//! replacements, and `keys` interprets file keys that Go etcd would ignore.
+//! replacements, `keys` interprets file keys that Go etcd would ignore, and `harm` decides which of
+//! them matter.
 
 mod audit;
 #[cfg(feature = "backup")]
@@ -18,6 +19,7 @@ mod defaults;
 pub mod documents;
 mod file;
 pub mod gates;
+mod harm;
 mod help;
 mod initial_cluster;
 mod keys;

@@ -550,8 +550,7 @@ fn second_document_is_reported() {
 
 #[test]
 fn own_settings_are_never_guessed() {
-    for text in ["replicas: 1", "replicas: true", "auto_pilot: true", "backup: {url: 'file:///a'}"]
-    {
+    for text in ["replicas: 1", "replicas: true", "auto_pilot: true", "backup: {url: /mnt/a}"] {
         let file = from_yaml("own-guess", text);
         assert_eq!((&file.failure, &file.config), (&None, &Config::default()), "{text}");
         assert_eq!(warnings(&file).len(), 1, "{text}");
@@ -561,6 +560,7 @@ fn own_settings_are_never_guessed() {
         let text = format!("{}: {}", flag_to_env(flag.name), non_default_value(flag).1);
         let mut config = Config::default();
         let _ = read_file(&text, &mut config);
+        config.warnings.clear();
         assert_eq!(config, Config::default(), "{text}");
     }
 }
@@ -573,8 +573,10 @@ fn backup_settings_without_a_url_are_ignored_with_a_warning() {
         loaded("", &variables[1..]),
         from_yaml("no-url", "backup-retention: x"),
     ] {
-        assert_eq!((&ignored.failure, &ignored.config), (&None, &Config::default()));
         assert_eq!(warnings(&ignored).len(), 1);
+
+        let config = Config { warnings: Vec::new(), ..ignored.config };
+        assert_eq!((ignored.failure, config), (None, Config::default()));
     }
 
     assert!(loaded("--backup-url=file:///a", &variables[..1]).failure.is_some());
@@ -586,6 +588,8 @@ fn backup_settings_without_a_url_are_ignored_with_a_warning() {
 fn near_miss_that_could_expose_or_lose_a_backup_prevents_the_start() {
     let url = ("ETCD_BACKUP_URL", "file:///a");
     for refused in [
+        from_yaml("near", "backup_url: s3://b/p"),
+        from_yaml("near", "backup: {url: 'file:///a'}"),
         from_yaml("near", "backup-recipient: age1"),
         from_yaml("near", "backup_auth_key_file: a"),
         from_yaml("near", "restore_url: file:///a"),
@@ -594,6 +598,7 @@ fn near_miss_that_could_expose_or_lose_a_backup_prevents_the_start() {
         from_yaml("near", "backup-url: file:///a\nbackup_retention: 0"),
         loaded("", &[url, ("ETCD_BACKUP_RECIPIENT", "age1")]),
         loaded("", &[url, ("ETCD_BACKUP_AUTH_KEY", "a")]),
+        loaded("", &[url, ("ETCD_BACKUP_ENCRYPT", "/etc/key")]),
         loaded("", &[url, ("ETCD_BACKUP_AGE_RECIPIENTS", "age1")]),
     ] {
         assert!(refused.failure.unwrap().to_string().contains("is not a setting; rename it to"));
@@ -602,6 +607,19 @@ fn near_miss_that_could_expose_or_lose_a_backup_prevents_the_start() {
     // Kubernetes sets these for a service named `etcd-backup`.
     let links = [url, ("ETCD_BACKUP_PORT", "tcp://a:1"), ("ETCD_BACKUP_SERVICE_HOST", "a")];
     assert_eq!(loaded("", &links).failure, None);
+
+    // A snapshot job has left these.
+    for (variables, reports) in [
+        (&[url, ("ETCD_BACKUP_ENCRYPT", "false")][..], 0),
+        (&[url, ("ETCD_BACKUP_RECIPIENT", "none")], 0),
+        (&[url, ("ETCD_BACKUP_ENCRYPT", "true")], 1),
+        (&[url, ("ETCD_BACKUP_ENCRYPTION", "AES256")], 1),
+        (&[url, ("ETCD_BACKUP_RETENTIONS", "7")], 0),
+        (&[("ETCD_BACKUP_URI", "s3://b/p")], 1),
+    ] {
+        let LoadedConfig { failure, config, .. } = loaded("", variables);
+        assert_eq!((failure, config.warnings.len()), (None, reports), "{variables:?}");
+    }
 }
 
 #[test]
@@ -939,17 +957,20 @@ fn misplaced_and_misspelled_keys_are_ignored_and_the_right_key_is_named() {
     let peer = "peer-transport-security";
 
     for (text, right_key) in [
-        ("client-cert-auth: true", format!("{client}.client-cert-auth")),
-        ("client-cert-auht: true", format!("{client}.client-cert-auth")),
-        ("clientTransportSecurity: {certFile: a}", format!("{client}.cert-file")),
-        ("client-transport-securty: {key-file: a}", format!("{client}.key-file")),
-        ("client-transport-security: {ca-file: a}", format!("{client}.trusted-ca-file")),
-        ("peer-transport-security: {peer-key-file: a}", format!("{peer}.key-file")),
-        ("peer-transport-security: {cert-allowed-cn: a}", format!("{peer}.allowed-cn")),
-        ("peer-transport-security: {client-crl-file: a}", "peer-crl-file".into()),
+        ("client-cert-auth: true", format!("{client}: {{client-cert-auth: …}}")),
+        ("client-cert-auht: true", format!("{client}: {{client-cert-auth: …}}")),
+        ("clientTransportSecurity: {certFile: a}", format!("{client}: {{cert-file: …}}")),
+        ("client-transport-securty: {key-file: a}", format!("{client}: {{key-file: …}}")),
+        ("client-transport-security: {ca-file: a}", format!("{client}: {{trusted-ca-file: …}}")),
+        ("peer-transport-security: {peer-key-file: a}", format!("{peer}: {{key-file: …}}")),
+        ("peer-transport-security: {cert-allowed-cn: a}", format!("{peer}: {{allowed-cn: …}}")),
+        ("peer-transport-security: {client-crl-file: a}", "peertlsinfo: {crlfile: …}".into()),
         ("peer-transport-security: {tls-min-version: TLS1.3}", "tls-min-version".into()),
-        ("ClientTLSInfo: {CRLFile: a}", "client-crl-file".into()),
-        ("discovery-config: {cacert: a}", "discovery-config.client.secure.cacert".into()),
+        ("client-crl-file: a", "clienttlsinfo: {crlfile: …}".into()),
+        (
+            "discovery-config: {cacert: a}",
+            "discovery-config: {client: {secure: {cacert: …}}}".into(),
+        ),
         ("quota-backend-byte: 7", "quota-backend-bytes".into()),
     ] {
         let file = from_yaml("misplaced", text);
@@ -968,7 +989,7 @@ fn unclear_keys_are_ignored_with_a_warning() {
         ("game: a", "did-you-mean=name key=game"),
         (
             "tls: {cert-file: a}",
-            "did-you-mean=client-transport-security.cert-file key=tls.cert-file",
+            "did-you-mean=client-transport-security: {cert-file: …} key=tls.cert-file",
         ),
         ("socket-options: {zzz: 1}", "key=socket-options.zzz"),
         ("advertise-peer-urls: a", "did-you-mean=advertise-client-urls key=advertise-peer-urls"),
@@ -1011,6 +1032,55 @@ fn ignored_key_prevents_the_start_only_if_it_would_restrict_access() {
 }
 
 #[test]
+fn repeated_key_is_refused_if_it_omits_a_restriction_and_reported_if_it_lifts_one() {
+    let tls = "listen-client-urls: https://127.0.0.1:1\nS: {client-cert-auth: true}";
+
+    for (text, reports) in [
+        (format!("{tls}\nS: {{auto-tls: true}}"), None),
+        (format!("{tls}\nS:"), None),
+        (format!("{tls}\n<<: {{S: {{auto-tls: true}}}}"), None),
+        (format!("{tls}\nS: {{client-cert-auth: false}}"), Some(1)),
+        (format!("{tls}\nS: {{client-cert-auth: true, auto-tls: true}}"), Some(0)),
+        (format!("{tls}\nS: {{trusted-ca-file: a}}"), Some(0)),
+        (tls.replace('}', ", client-cert-auth: false}"), Some(1)),
+        ("S: {client-cert-auth: true}\nS: {auto-tls: true}".into(), Some(0)),
+        ("backup-url: file:///a\nbackup-url: ''".into(), Some(1)),
+        ("name: a\nname: b".into(), Some(0)),
+    ] {
+        let mut config = Config::default();
+        let result = read_file(text.replace('S', "client-transport-security"), &mut config);
+        assert_eq!(result.ok().map(|()| config.warnings.len()), reports, "{text}");
+    }
+}
+
+#[test]
+fn what_a_rollback_would_drop_or_refuse_is_reported() {
+    for (text, reports) in [
+        ("client-transport-security.trusted-ca-file: a", 1),
+        ("discovery-config: {client.secure: {cert: a}}", 1),
+        ("peer-transport-security:", 1),
+        ("client-transport-security:", 0),
+        (r#"{"data-dir": "\/a"}"#, 1),
+        (r#"{"data-dir": "\\/a", "name": '\/'} # \/"#, 0),
+        ("%YAML 1.2\n---\nname: a", 1),
+        ("name: a # %YAML 1.2", 0),
+    ] {
+        let file = from_yaml("rollback", text);
+        assert_eq!((file.failure, file.config.warnings.len()), (None, reports), "{text}");
+    }
+}
+
+#[test]
+fn file_values_that_only_go_etcd_documents_are_read() {
+    let text = "initial-cluster-state: ''\nself-signed-cert-validity: 0\n\
+                peer-transport-security:\n  allowed-cn:\n  - a\n  -\nClientTLSInfo: {CRLFile: b}";
+    let LoadedConfig { config, failure, .. } = from_yaml("empty-values", text);
+
+    let expected = loaded("--peer-cert-allowed-cn=a, --client-crl-file=b", &[]).config;
+    assert_eq!((failure, config), (None, expected));
+}
+
+#[test]
 fn a_misspelled_key_does_not_move_a_member_away_from_its_wal() {
     let dir = std::env::temp_dir().join(format!("oxetcd-moved-{}", std::process::id()));
     let text = format!("data_dir: {}", dir.display());
@@ -1019,6 +1089,18 @@ fn a_misspelled_key_does_not_move_a_member_away_from_its_wal() {
     std::fs::create_dir_all(dir.join("member/wal")).unwrap();
     std::fs::write(dir.join("member/wal/0.wal"), "").unwrap();
     assert!(matches!(from_yaml("moved", &text).failure, Some(LoadError::Verify(_))));
+
+    // Nor do the remains of a file of variables.
+    let dir_text = dir.to_str().unwrap();
+    for form in ["DIR\r", "\"DIR\"", "'DIR' # data", " DIR\u{a0}"] {
+        let refused = loaded("", &[("ETCD_DATA_DIR", &form.replace("DIR", dir_text))]).failure;
+        assert!(refused.unwrap().to_string().contains("would start without the data"), "{form:?}");
+
+        let new = loaded("", &[("ETCD_DATA_DIR", &form.replace("DIR", "/nowhere"))]);
+        assert_eq!((new.failure, new.config.warnings.len()), (None, 1), "{form:?}");
+    }
+    let wal_dir = format!("{dir_text}/member/wal\r");
+    assert!(loaded("", &[("ETCD_WAL_DIR", &wal_dir)]).failure.is_some());
 
     std::fs::remove_dir_all(dir).unwrap();
 }

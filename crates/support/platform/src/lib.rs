@@ -15,10 +15,12 @@ use portable as native;
 mod portable;
 
 mod memory;
+mod owners;
 mod signals;
 
 pub use memory::{memory_limit, resident_bytes, volunteer_for_oom_kill};
 pub use native::*;
+pub use owners::{inherit_owner, inherit_owners_in, missing_owner};
 pub use signals::{is_signal_ignored, with_signals_blocked};
 
 use rustix::fs::{Access, FlockOperation};

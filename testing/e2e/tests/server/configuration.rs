@@ -585,7 +585,7 @@ fn client_cert_auth_at_the_top_level_of_a_file_prevents_the_start() {
     let output = run(Command::new(oxetcd_binary()).arg("--config-file").arg(dir.join("etcd.yaml")));
     let log = text(&output.stderr);
     assert!(!output.status.success(), "{log}");
-    assert!(log.contains("write it as client-transport-security.client-cert-auth"), "{log}");
+    assert!(log.contains("write it as client-transport-security: {client-cert-auth:"), "{log}");
 }
 
 /// Returns the `starting an etcd server` log event, which lists the effective settings.

@@ -1,4 +1,4 @@
-//! The doctor's rules for the links between members, and for their TLS files.
+//! The doctor's rules for the links between members, their TLS files and their settings.
 //!
 //! Members keep their connections for months, so a bad certificate has no effect until a restart.
 //! Each oxetcd member therefore opens a new connection to each peer when it is inspected.
@@ -94,6 +94,7 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 
     for member in &diagnostics.members {
         check_files(member, findings);
+        check_settings(member, findings);
     }
 }
 
@@ -197,5 +198,12 @@ fn check_files(member: &Member, findings: &mut Vec<Finding>) {
         );
         let remedy = "correct the file that the error in the member's log names";
         findings.push(member.finding(Warning, "certificate", problem, remedy));
+    }
+}
+
+/// Passes on what `member` has found in its own configuration.
+fn check_settings(member: &Member, findings: &mut Vec<Finding>) {
+    for warning in member.inspection.iter().flat_map(|inspection| &inspection.setting_warnings) {
+        findings.push(member.finding(Warning, "settings", &warning.problem, &warning.remedy));
     }
 }

@@ -448,6 +448,8 @@ pub struct Inspection {
     /// Not set by oxetcd 0.1.0, also if that only relays the inspection.
     #[prost(message, optional, tag = "8")]
     pub clients: ::core::option::Option<ClientReport>,
+    #[prost(message, repeated, tag = "9")]
+    pub setting_warnings: ::prost::alloc::vec::Vec<SettingWarning>,
 }
 impl ::prost::Name for Inspection {
     const NAME: &'static str = "Inspection";
@@ -457,6 +459,25 @@ impl ::prost::Name for Inspection {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/oxetcdpb.Inspection".into()
+    }
+}
+/// A part of the member's configuration that should protect data or access, but has no effect, or
+/// would have none after a rollback to Go etcd.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettingWarning {
+    #[prost(string, tag = "1")]
+    pub problem: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub remedy: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SettingWarning {
+    const NAME: &'static str = "SettingWarning";
+    const PACKAGE: &'static str = "oxetcdpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "oxetcdpb.SettingWarning".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/oxetcdpb.SettingWarning".into()
     }
 }
 /// The clients that are connected to a member, and those that it has rejected. All text is cut to

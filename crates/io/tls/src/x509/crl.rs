@@ -19,9 +19,7 @@ impl Revoked {
 
         // The PEM reader skips damaged blocks, which here would reinstate the certificates that
         // they revoke.
-        let begin = b"-----BEGIN X509 CRL-----";
-        let begin_count = bytes.windows(begin.len()).filter(|window| window == begin).count();
-        if begin_count != blocks.len() {
+        if !pem::skipped_lines(bytes, "X509 CRL").is_empty() {
             return Err("malformed PEM: an X509 CRL block is incomplete or damaged".into());
         }
 

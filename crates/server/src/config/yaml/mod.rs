@@ -33,6 +33,8 @@ pub struct Document {
     pub value: Value,
     /// Whether anything follows after a line with `---` or `...`. It need not be valid.
     pub has_more: bool,
+    /// Each value that a repeated key has replaced, inside mappings with its enclosing keys.
+    pub replaced: Vec<Map<String, Value>>,
 }
 
 /// Parses the first document of a file in UTF-8, or in UTF-16 with a byte order mark.
@@ -41,20 +43,30 @@ pub struct Document {
 /// Returns the problem in the form of Go's messages, such as `line 2: did not find expected key`.
 pub fn parse(contents: &[u8], rules: Rules) -> Result<Document, String> {
     let events = Events::new(contents);
-    let mut reader = Reader { events, rules, anchors: BTreeMap::new(), size: 0, deepest: 0 };
+    let mut reader = Reader {
+        events,
+        rules,
+        anchors: BTreeMap::new(),
+        replaced: Vec::new(),
+        size: 0,
+        deepest: 0,
+    };
 
     let value = reader.node(0)?.unwrap_or_default();
+    let replaced = std::mem::take(&mut reader.replaced);
     let has_more = loop {
         match reader.node(0) {
             Ok(None) => break false,
             Ok(Some(Value::Null)) => {}
             // Go drops the rest of a file whose first line is indented more than the next.
-            Err(problem) if !reader.events.has_passed_marker() => return Err(problem),
+            Err(problem) if !reader.events.has_passed_marker() => {
+                return Err(format!("{problem}; is the first key indented more than this one?"));
+            }
             Ok(Some(_)) | Err(_) => break true,
         }
     };
 
-    Ok(Document { value, has_more })
+    Ok(Document { value, has_more, replaced })
 }
 
 /// A node that aliases may repeat.
@@ -68,6 +80,8 @@ struct Reader<'a> {
     events: Events<'a>,
     rules: Rules,
     anchors: BTreeMap<String, Anchored>,
+    /// See [`Document::replaced`]. The enclosing keys are added when their values are complete.
+    replaced: Vec<Map<String, Value>>,
     /// The size so far, as [`SIZE_MAX`] counts it.
     size: usize,
     /// The greatest depth so far within the current node.
@@ -141,9 +155,14 @@ impl Reader<'_> {
                 return Err(format!("duplicate key {key:?}"));
             }
 
+            let replaced_before = self.replaced.len();
             let value = self.node(depth)?.unwrap_or_default();
             if key != MERGE_KEY {
-                pairs.insert(key, value);
+                self.count(key.len() * (self.replaced.len() - replaced_before), depth)?;
+                for inner in &mut self.replaced[replaced_before..] {
+                    *inner = Map::from_iter([(key.clone(), std::mem::take(inner).into())]);
+                }
+                self.insert(&mut pairs, key, value);
                 continue;
             }
 
@@ -153,11 +172,21 @@ impl Reader<'_> {
                 let Value::Object(mapping) = mapping else {
                     return Err("map merge requires map or sequence of maps as the value".into());
                 };
-                pairs.extend(mapping.into_iter().filter(|(key, _)| !protected_keys.contains(key)));
+                for (key, value) in mapping {
+                    if !protected_keys.contains(&key) {
+                        self.insert(&mut pairs, key, value);
+                    }
+                }
             }
         }
 
         Ok(pairs)
+    }
+
+    fn insert(&mut self, pairs: &mut Map<String, Value>, key: String, value: Value) {
+        if let Some(earlier) = pairs.insert(key.clone(), value) {
+            self.replaced.push(Map::from_iter([(key, earlier)]));
+        }
     }
 }
 

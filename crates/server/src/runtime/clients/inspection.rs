@@ -5,12 +5,14 @@
 
 use super::handler::Handler;
 use super::relocation::Addresses;
+use crate::config::Config;
 use crate::runtime::clients::shared::Shared;
 use crate::runtime::peers::forward;
 use crate::runtime::state::responder::Responder;
+use crate::runtime::state::security;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{
-    ClientReport, Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation,
+    ClientReport, Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation, SettingWarning,
 };
 use api::{Error, MemberId};
 use bytes::Bytes;
@@ -79,6 +81,7 @@ pub struct Inspector {
     addresses: Addresses,
     /// Whether the peer port admits others than members.
     is_peer_port_open: bool,
+    setting_warnings: Vec<SettingWarning>,
     probes: Cached<Vec<PeerLink>>,
     clients: Cached<Option<ClientReport>>,
     /// The encoded response to peers.
@@ -88,10 +91,11 @@ pub struct Inspector {
 }
 
 impl Inspector {
-    pub fn new(addresses: Addresses, is_peer_port_open: bool) -> Inspector {
+    pub fn new(addresses: Addresses, config: &Config) -> Inspector {
         Inspector {
             addresses,
-            is_peer_port_open,
+            is_peer_port_open: security::peer_port_exposure(config).is_some(),
+            setting_warnings: config.warnings.clone(),
             probes: Cached::default(),
             clients: Cached::default(),
             for_peers: Cached::default(),
@@ -118,7 +122,15 @@ pub async fn of_self(handler: &Handler, with_details: bool) -> Inspection {
     let (peers, details, relocation, clients) = tokio::join!(probes, details, relocation, clients);
 
     let relocation = relocation.ok().flatten();
-    Inspection { details, relocation, clients, ..handler.shared.journal.report(peers) }
+    let skipped = handler.shared.credentials.skipped_certificates();
+    let setting_warnings = [handler.inspector.setting_warnings.clone(), skipped].concat();
+    Inspection {
+        details,
+        relocation,
+        clients,
+        setting_warnings,
+        ..handler.shared.journal.report(peers)
+    }
 }
 
 /// Loads any changes to the TLS files for clients, and returns the number of reloads. A report must

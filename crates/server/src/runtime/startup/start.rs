@@ -123,7 +123,7 @@ pub fn run(
     spawn_in(lifecycle, "acceptor", move || {
         let exit =
             serve(&acceptor_config, verify, &acceptor_lifecycle, acceptor_host, &acceptor_running);
-        acceptor_lifecycle.report_exit(exit);
+        acceptor_lifecycle.report_exit(exit.map_err(|error| with_chown(&acceptor_config, error)));
     })?;
     let fatal = match lifecycle.take_exit()? {
         ExitReason::Failed(fatal) => fatal,
@@ -166,6 +166,22 @@ pub fn run(
     Ok(ExitReason::Failed(fatal))
 }
 
+/// Adds the remedy to an error about the member's files, if some belong to another user.
+pub(super) fn with_chown(config: &Config, error: Fatal) -> Fatal {
+    let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
+    let is_about_files = matches!(error, Fatal::File(_) | Fatal::Wal(_) | Fatal::Store(_));
+    let owner = platform::missing_owner(&[&layout.member, &layout.snap, &layout.wal]);
+    let Some(owner) = owner.filter(|_| is_about_files) else { return error };
+
+    let dirs = [Some(layout.member), config.wal_path()].into_iter().flatten();
+    let dirs = Vec::from_iter(dirs.map(|dir| cli::advice::shell_quoted(&dir.to_string_lossy())));
+    Fatal::File(format!(
+        "{error}. Some files belong to another user; if this one should run the member, run as \
+         root: chown -R {owner} {}",
+        dirs.join(" ")
+    ))
+}
+
 /// Starts all threads, accepts clients until the member stops, and stops the threads again.
 ///
 /// The steps leave the files, sockets and queues in this function's variables, so that an error
@@ -189,6 +205,8 @@ fn serve(
     let credentials = Credentials::open(config)?;
     let tenant_limits = TenantLimits::open(config, clock)?;
     let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
+    platform::inherit_owners_in(&layout.data);
+    platform::inherit_owners_in(&layout.wal);
     member::repair::resume(&disk::RealDisk::shared(), &layout)?;
 
     // Bind the sockets.
@@ -228,8 +246,7 @@ fn serve(
     let stepper = Stepper::new(inbox.clone());
     let (wal_queue, wal_messages) = wal_queue::channel();
     let addresses = Addresses::new(config, member.peer_flags().clone());
-    let is_peer_port_open = security::peer_port_exposure(config).is_some();
-    let inspector = Arc::new(Inspector::new(addresses, is_peer_port_open));
+    let inspector = Arc::new(Inspector::new(addresses, config));
     let wiring = Wiring {
         config,
         credentials: &credentials,

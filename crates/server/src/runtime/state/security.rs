@@ -3,9 +3,11 @@
 
 use crate::config::gates::Gate;
 use crate::config::{Config, Url, join_urls, tls_version};
+use api::pb::oxetcdpb::SettingWarning;
 use grpc::TlsPolicy;
 use member::Fatal;
 use metrics::KeyFileStats;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tls::{CertStore, Settings, self_signed_cert};
@@ -90,6 +92,15 @@ impl Credentials {
         };
 
         sides.map(stats).filter(|stats| !stats.days.is_empty()).collect()
+    }
+
+    /// Returns a warning for each file in use that has a certificate which is skipped.
+    pub fn skipped_certificates(&self) -> Vec<SettingWarning> {
+        let stores = self.clients.iter().chain([&self.peers]);
+        let problems = BTreeSet::from_iter(stores.flat_map(|store| store.skipped()));
+
+        let warning = |problem| SettingWarning { problem, remedy: tls::SKIPPED_REMEDY.into() };
+        problems.into_iter().map(warning).collect()
     }
 
     /// Returns the TLS acceptor for client URL `url`.

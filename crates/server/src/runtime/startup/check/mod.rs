@@ -210,7 +210,7 @@ impl Attempt {
                 let text = format!("the member would fetch its data from a peer: {error}");
                 report.add(Severity::Warning, text, "make sure that the other members are healthy");
             }
-            Err(error) => report.add_error(&error),
+            Err(error) => report.add_error(&start::with_chown(config, error)),
         }
     }
 }

@@ -1,0 +1,100 @@
+//! Recognizes input that has no effect, although it should protect data or access.
+//!
+//! Such input prevents the start, unless the member may be working as its owner wants. It is then
+//! [reported](report) by the start, by `--check-config` and by the doctor.
+
+use super::cli::LoadError;
+use super::removed::Sources;
+use super::table::{Config, Flag, Section};
+use super::{has_wal, keys};
+use crate::logging::{Level, LogRecord};
+use api::pb::oxetcdpb::SettingWarning;
+
+/// Logs a warning, and keeps it in `config` for the doctor.
+pub fn report(config: &mut Config, logs: &mut Vec<LogRecord>, problem: String, remedy: String) {
+    logs.push(LogRecord::new(Level::Warn, &problem).with_str("hint", &remedy));
+    config.warnings.push(SettingWarning { problem, remedy });
+}
+
+/// Returns the harm of running with `config` in place of `meant`, which differs from it in `flag`.
+/// `given` are the settings that took effect.
+pub fn of_ignoring(
+    flag: &Flag,
+    meant: &Config,
+    config: &Config,
+    given: &Sources,
+) -> Option<&'static str> {
+    if has_wal(meant) && !has_wal(config) {
+        return Some("the member would start without the data that it names");
+    }
+    if is_protection(flag) && flag.is_set(meant) && !flag.is_set(config) {
+        return Some("the member would run without this protection");
+    }
+
+    let (urls, requires_certificates) = match keys::tls_side(flag)? {
+        "client" => (
+            [
+                &config.listen_client_urls[..],
+                &config.listen_client_http_urls,
+                &config.listen_metrics_urls,
+            ]
+            .concat(),
+            config.client_cert_auth || !config.trusted_ca_file.is_empty(),
+        ),
+        _ => (
+            config.listen_peer_urls.to_vec(),
+            config.peer_client_cert_auth || !config.peer_trusted_ca_file.is_empty(),
+        ),
+    };
+
+    // A CA that `client-cert-auth: false` accompanies was not meant to restrict access.
+    let restricts_access = match flag.name {
+        "client-cert-auth" | "peer-client-cert-auth" => !requires_certificates,
+        "trusted-ca-file" => !requires_certificates && !given.contains("client-cert-auth"),
+        "peer-trusted-ca-file" => {
+            !requires_certificates && !given.contains("peer-client-cert-auth")
+        }
+        name => flag.key.contains("allowed-") || name.ends_with("-crl-file"),
+    };
+
+    let uses_tls = urls.iter().any(|url| url.is_tls());
+    (restricts_access && uses_tls && flag.is_set(meant))
+        .then_some("the member would accept the connections that it forbids")
+}
+
+/// Returns whether `flag` turns on one of oxetcd's own protections of data or access.
+pub fn is_protection(flag: &Flag) -> bool {
+    let is_of_backup = flag.section == Section::Backup && flag.default.is_empty();
+    is_of_backup || matches!(flag.name, "audit-log-path" | "limits-file")
+}
+
+/// Checks the paths of the data for the quotes, comments and white space that a file of variables
+/// can leave in a value. The member uses the paths as they are, like Go etcd.
+///
+/// # Errors
+/// The member would start empty beside its data.
+pub fn check_paths(config: &mut Config, logs: &mut Vec<LogRecord>) -> Result<(), LoadError> {
+    let mut meant = config.clone();
+    for value in [&mut meant.name, &mut meant.data_dir, &mut meant.wal_dir] {
+        let without_comment = value.split(" #").next().unwrap_or_default();
+        *value = without_comment.trim().trim_matches(['"', '\'']).to_owned();
+    }
+
+    let paths = |config: &Config| [config.data_path(), config.wal_path().unwrap_or_default()];
+    let mut pairs = paths(config).into_iter().zip(paths(&meant));
+    let Some((given, cleaned)) = pairs.find(|(given, cleaned)| given != cleaned) else {
+        return Ok(());
+    };
+
+    let problem = format!("the path {given:?} has quotes, a comment or white space around it");
+    if has_wal(&meant) && !has_wal(config) {
+        return Err(LoadError::Verify(format!(
+            "{problem}, so the member would start without the data in {cleaned:?}; remove them \
+             from the setting"
+        )));
+    }
+
+    let remedy = format!("stop the member, move its files to {cleaned:?}, and correct the setting");
+    report(config, logs, problem, remedy);
+    Ok(())
+}

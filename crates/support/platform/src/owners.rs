@@ -1,0 +1,51 @@
+//! Lets a service start on files that root has written, as after one start by hand.
+
+use crate::check_write_access;
+use rustix::process::{getegid, geteuid};
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::path::{Path, PathBuf};
+use std::sync::{PoisonError, RwLock};
+
+/// The directories in which [`inherit_owner`] applies.
+static DIRS: RwLock<Vec<PathBuf>> = RwLock::new(Vec::new());
+
+/// Makes [`inherit_owner`] apply to everything inside `dir`, if this process runs as root.
+pub fn inherit_owners_in(dir: &Path) {
+    let mut dirs = DIRS.write().unwrap_or_else(PoisonError::into_inner);
+    if geteuid().is_root() && !dirs.iter().any(|known| known == dir) {
+        dirs.push(dir.to_owned());
+    }
+}
+
+/// Tries to give root's file or directory at `path` to the owner of its directory.
+pub fn inherit_owner(path: &Path) {
+    let dirs = DIRS.read().unwrap_or_else(PoisonError::into_inner);
+    let Some(parent) = path.parent().filter(|dir| dirs.iter().any(|known| dir.starts_with(known)))
+    else {
+        return;
+    };
+    let (Ok(dir), Ok(file)) = (parent.metadata(), path.symlink_metadata()) else { return };
+    if file.uid() != 0 || dir.uid() == 0 {
+        return;
+    }
+
+    // A container may let root give a file away, but not open it afterward.
+    if lchown(path, Some(dir.uid()), Some(dir.gid())).is_ok() && check_write_access(path).is_err() {
+        let _ = lchown(path, Some(0), Some(file.gid()));
+    }
+}
+
+/// Returns this process's `UID:GID`, if another user's file in `dirs` is closed to it.
+pub fn missing_owner(dirs: &[&Path]) -> Option<String> {
+    let uid = geteuid().as_raw();
+    let is_closed = |path: &Path| {
+        let is_denied =
+            check_write_access(path).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied);
+        is_denied && path.metadata().is_ok_and(|file| file.uid() != uid)
+    };
+
+    let entries = dirs.iter().flat_map(|dir| dir.read_dir()).flatten().flatten();
+    let mut paths = dirs.iter().map(PathBuf::from).chain(entries.map(|entry| entry.path()));
+    paths.any(|path| is_closed(&path)).then(|| format!("{uid}:{}", getegid().as_raw()))
+}
