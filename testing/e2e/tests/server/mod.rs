@@ -8,6 +8,7 @@ mod large_database;
 mod metrics;
 mod parallelism;
 mod settings;
+mod setups;
 mod startup;
 mod tls;
 mod tracing;
