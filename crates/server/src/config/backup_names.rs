@@ -46,9 +46,11 @@ impl BackupUrls {
         config: &mut Config,
         logs: &mut Vec<LogRecord>,
     ) -> Result<bool, LoadError> {
-        let Some(flag) = self.resembled(name).filter(|_| !is_one_of(value, OFF)) else {
+        let Some(flag) = self.resembled(name) else { return Ok(false) };
+        if is_one_of(value, OFF) {
             return Ok(false);
-        };
+        }
+
         let right = if is_file_key { flag.file_key() } else { flag_to_env(flag.name) };
         let remedy = format!("rename it to {right}, or remove it");
 
@@ -74,7 +76,7 @@ impl BackupUrls {
 
         let is_of_backup = self.has_backup && keys::normalize(name).starts_with("backup");
         let names_key = has_word(name, &["recipient", "crypt", "keyfile", "passphrase"]);
-        Flag::lookup("backup-recipients").filter(|_| is_of_backup && names_key)
+        if is_of_backup && names_key { Flag::lookup("backup-recipients") } else { None }
     }
 }
 

@@ -224,7 +224,8 @@ impl Parsed {
     ) -> Result<(), Exit> {
         for index in indexes {
             let arg = &self.args[index];
-            let remedy = match boolean(arg).filter(|_| self.is_switch_value(index)) {
+            let switch_value = if self.is_switch_value(index) { boolean(arg) } else { None };
+            let remedy = match switch_value {
                 Some(false) => "to turn a flag off, write --FLAG=false",
                 None if !arg.is_empty() && has_meaning(&String::from_utf8_lossy(arg)) => remedy,
                 _ => continue,

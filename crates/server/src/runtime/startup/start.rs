@@ -168,10 +168,13 @@ pub fn run(
 
 /// Adds the remedy to an error about the member's files, if some belong to another user.
 pub(super) fn with_chown(config: &Config, error: Fatal) -> Fatal {
+    if !matches!(error, Fatal::File(_) | Fatal::Wal(_) | Fatal::Store(_)) {
+        return error;
+    }
+
     let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
-    let is_about_files = matches!(error, Fatal::File(_) | Fatal::Wal(_) | Fatal::Store(_));
     let owner = platform::missing_owner(&[&layout.member, &layout.snap, &layout.wal]);
-    let Some(owner) = owner.filter(|_| is_about_files) else { return error };
+    let Some(owner) = owner else { return error };
 
     let dirs = [Some(layout.member), config.wal_path()].into_iter().flatten();
     let dirs = Vec::from_iter(dirs.map(|dir| cli::advice::shell_quoted(&dir.to_string_lossy())));
