@@ -18,6 +18,7 @@
 
 mod book;
 mod idioms;
+mod layers;
 mod release;
 mod tidy;
 

@@ -1,7 +1,7 @@
 //! Style checks that rustfmt and clippy do not cover: terminology, comment width, dense code,
 //! Markdown links and references to files in this repository.
 
-use crate::{Result, idioms};
+use crate::{Result, idioms, layers};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
@@ -56,20 +56,6 @@ const EXEMPT: [&str; 8] = [
 /// The directories whose Rust code must be written in paragraphs.
 const PARAGRAPH_DIRS: [&str; 2] = ["crates/", "testing/sim/"];
 
-/// The directories of the server's runtime. Each may import only from those before it.
-const RUNTIME_LAYERS: [&str; 10] = [
-    "process",
-    "observation",
-    "state",
-    "reads",
-    "watches",
-    "peers",
-    "maintenance",
-    "clients",
-    "engine",
-    "startup",
-];
-
 /// Checks every file that git does not ignore, and prints the problems to standard error.
 pub fn check() -> Result<()> {
     let problems = Tree::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))?.problems();
@@ -80,13 +66,6 @@ pub fn check() -> Result<()> {
         0 => Ok(()),
         count => Err(format!("tidy found {count} problems").into()),
     }
-}
-
-/// Returns a layer of the runtime that `line` of the file `path` uses, although it is a later one.
-fn higher_layer(path: &str, line: &str) -> Option<&'static str> {
-    let (own, _) = path.strip_prefix("crates/server/src/runtime/")?.split_once('/')?;
-    let mut higher = RUNTIME_LAYERS.into_iter().skip_while(|layer| *layer != own).skip(1);
-    higher.find(|layer| line.contains(&format!("runtime::{layer}")))
 }
 
 /// The repository's files by relative path. Binary files have empty text.
@@ -127,6 +106,9 @@ impl Tree {
                 for (number, advice) in idioms::problems(text) {
                     problems.push(format!("{path}:{number}: {advice}"));
                 }
+                for (number, problem) in layers::problems(path, text) {
+                    problems.push(format!("{path}:{number}: {problem}"));
+                }
             }
         }
         problems
@@ -137,9 +119,6 @@ impl Tree {
         let (is_rust, is_markdown) = (path.ends_with(".rs"), path.ends_with(".md"));
         if is_rust && is_wide_comment(line) {
             problems.push(format!("comment is wider than {MAX_COMMENT_WIDTH} columns"));
-        }
-        if let Some(layer) = higher_layer(path, line) {
-            problems.push(format!("this directory may not depend on {layer}; pass in a handle"));
         }
         if is_markdown && !fenced {
             let broken = links(line).filter(|link| !self.link_resolves(path, link));
@@ -310,14 +289,6 @@ pub fn resolve(from: &str, relative: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn runtime_imports_point_one_way() {
-        let line = "use crate::runtime::peers::forward;";
-        let in_dir = |dir| higher_layer(&format!("crates/server/src/runtime/{dir}/a.rs"), line);
-
-        assert_eq!(["state", "peers", "engine"].map(in_dir), [Some("peers"), None, None]);
-    }
 
     /// Runs the style checks on a small fake repository that includes the file `path` with contents
     /// `text`, and returns the problems found.
