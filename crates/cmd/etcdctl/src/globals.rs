@@ -595,10 +595,7 @@ fn endpoints(parsed: &Parsed) -> Result<Vec<String>, Exit> {
     if !found.is_empty() {
         return Ok(found);
     }
-
-    // `$(cat FILE)` puts each endpoint on its own line.
-    let lines = parsed.list("endpoints").iter().flat_map(|item| item.trim().split('\n'));
-    Ok(lines.map(|endpoint| endpoint.trim().to_owned()).collect())
+    Ok(parsed.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned()).collect())
 }
 
 fn validate_tls_flags(parsed: &Parsed) -> Result<(), Exit> {

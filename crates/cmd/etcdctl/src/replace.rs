@@ -98,14 +98,12 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     // Find the old member, which an earlier run may have removed already.
     let ctl = Ctl::open_diagnosing(call)?;
     let members = ctl.block_on(list(&ctl.timed())).map_err(rpc_error)?;
-    let old =
-        find_old(&members, &target, &urls, || was_removed(&ctl, &target)).map_err(Exit::error)?;
+    let old = find_old(&members, &target, &urls, |new| was_removed(&ctl, &target, new))
+        .map_err(Exit::error)?;
     if old.is_none() {
         let has_new_voter = members.iter().any(|m| has_any_peer_url(m, &urls) && !m.is_learner);
         if has_new_voter {
-            let text = format!(
-                "Nothing to replace: member {target} is already gone, or its name or ID is mistyped"
-            );
+            let text = format!("Nothing to replace: member {target} is already gone");
             report(&ctl, json!({"step": "not-found"}), &text)?;
         } else {
             let text = format!("Member {target} is not in the cluster; resuming after its removal");
@@ -147,8 +145,11 @@ fn has_any_peer_url(member: &pb::Member, urls: &[String]) -> bool {
     member.peer_ur_ls.iter().any(|url| urls.contains(url))
 }
 
-/// Returns whether an endpoint has seen the removal of the member with the name or ID `target`.
-fn was_removed(ctl: &Ctl, target: &str) -> bool {
+/// Returns whether the latest change of the members that an endpoint has seen, apart from those of
+/// the member `new`, is the removal of the one with the name or ID `target`.
+fn was_removed(ctl: &Ctl, target: &str, new: Option<u64>) -> bool {
+    let is_change =
+        |event: &&ClusterEvent| event.kind == "membership" && Some(event.member_id) != new;
     let is_removal = |event: &ClusterEvent| {
         let Some(name) = event.text.strip_suffix(" was removed") else { return false };
         name == target || gocompat::parse_uint(target, 16, 64) == Ok(event.member_id)
@@ -158,7 +159,9 @@ fn was_removed(ctl: &Ctl, target: &str) -> bool {
     silent.endpoints().iter().any(|endpoint| {
         let inspected =
             ctl.block_on(silent.with_endpoint(endpoint).send(InspectRequest::default()));
-        inspected.is_ok_and(|inspection| inspection.events.iter().any(is_removal))
+        inspected.is_ok_and(|inspection| {
+            inspection.events.iter().rfind(is_change).is_some_and(is_removal)
+        })
     })
 }
 
@@ -167,7 +170,7 @@ fn find_old<'a>(
     members: &'a [pb::Member],
     target: &str,
     urls: &[String],
-    was_removed: impl Fn() -> bool,
+    was_removed: impl Fn(Option<u64>) -> bool,
 ) -> Result<Option<&'a pb::Member>, String> {
     let id = gocompat::parse_uint(target, 16, 64).ok();
     let mut found: Vec<_> =
@@ -192,8 +195,8 @@ fn find_old<'a>(
             ))
         }
         ([old], _) => Ok(Some(old)),
-        ([], Some(new)) if !new.is_learner || is_in_progress => Ok(None),
-        ([], _) if was_removed() => Ok(None),
+        ([], Some(new)) if new.is_learner && is_in_progress => Ok(None),
+        ([], new) if was_removed(new.map(|new| new.id)) => Ok(None),
         ([], _) => Err(format!(
             "no member has the name or ID {target}; if it was already removed, start the new \
              member with --join, or use member add --learner and member promote"
@@ -491,7 +494,7 @@ mod tests {
                 ..Default::default()
             };
             let members: Vec<_> = (1..).zip(names).map(member).collect();
-            find_old(&members, target, &[url.into()], || target == "z")
+            find_old(&members, target, &[url.into()], |_| target == "z")
                 .map(|old| old.map(|old| old.id))
         };
 
@@ -500,6 +503,7 @@ mod tests {
         assert_eq!(find(&["x", "y"], "z", "3"), Ok(None));
         assert_eq!(find(&["x", "y", "z", "z"], "z", "4"), Ok(Some(3)));
         assert_eq!(find(&["x", "y", "z", "w"], "z", "4"), Ok(Some(3)));
+        assert!(find(&["x", "y"], "w", "2").unwrap_err().starts_with("no member"));
         assert!(find(&["x", "y"], "w", "4").unwrap_err().starts_with("no member"));
         assert!(find(&["x", "y", "z"], "w", "4").unwrap_err().starts_with("no member"));
         assert!(find(&["x", "y", "z"], "z", "1").unwrap_err().starts_with("--peer-urls belong"));

@@ -27,7 +27,7 @@ pub fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
         endpoints = members.into_iter().flat_map(|member| member.client_ur_ls).collect();
     }
 
-    let members = LazyCell::new(|| list(false).unwrap_or_default());
+    let members = LazyCell::new(|| list(false));
     let is_target = |address: &str| endpoints.iter().any(|endpoint| is_at(endpoint, address));
     let names_another = |word: &str| {
         if is_target(word) {
@@ -37,6 +37,7 @@ pub fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
             return true;
         }
 
+        let Ok(members) = &*members else { return word.parse::<u64>().is_err() };
         let named = members.iter().find(|member| is_named(member, word));
         named.is_some_and(|member| !member.client_ur_ls.iter().any(|url| is_target(url)))
     };
@@ -46,10 +47,12 @@ pub fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
     Ok(endpoints)
 }
 
-/// Returns whether `word` is the name, the ID or a host of `member`.
+/// Returns whether `word` is the name, the ID, a host or a port of `member`.
 fn is_named(member: &pb::Member, word: &str) -> bool {
-    let has_host = member.client_ur_ls.iter().any(|url| is_at(url, word));
-    has_host || member.name == word || format!("{:x}", member.id) == word
+    let is_part = |url: &String| is_at(url, word) || url.ends_with(&format!(":{word}"));
+    member.client_ur_ls.iter().any(is_part)
+        || member.name == word
+        || format!("{:x}", member.id) == word
 }
 
 /// Returns whether `endpoint` has the host of `address`, and its port if it has one.

@@ -189,7 +189,8 @@ fn compare(line: Line) -> Result<pb::Compare, Exit> {
         return Err(malformed(&format!("; got {target}({key}) {op} {value}")));
     };
     // Go drops the rest of the line. With a quote, it is more of the value, or another comparison.
-    if rest.iter().any(|byte| b"\"`".contains(byte)) && !trim(rest).starts_with(b"#") {
+    let is_comment = trim(rest).starts_with(b"#") && !rest.starts_with(b"#");
+    if rest.iter().any(|byte| b"\"`".contains(byte)) && !is_comment {
         return Err(line.refused("text follows the value; write a quote inside it as \\\""));
     }
 
@@ -336,8 +337,8 @@ pub fn words(line: &[u8]) -> Result<Vec<OsString>, &'static str> {
     words_until(trim(line), |_, _| false)
 }
 
-/// Like [`words`], but stops at a `#` that stands alone or follows a quoted word, if `is_comment`
-/// holds for the words so far and the rest of the line.
+/// Like [`words`], but stops at a `#` after a quoted word or a flag, if `is_comment` holds for the
+/// words so far and the rest of the line. After another word, it may be part of a value.
 fn words_until(
     mut rest: &[u8],
     is_comment: impl Fn(&[OsString], &[u8]) -> bool,
@@ -370,18 +371,15 @@ fn words_until(
                 (word.to_vec(), after)
             }
         };
-        words.push(OsString::from_vec(word));
-        rest = after.trim_ascii_start();
-
-        let is_quoted = b"\"'".contains(first);
-        if let [b'#', more @ ..] = rest
-            && (is_quoted || more.first().is_none_or(u8::is_ascii_whitespace))
-            && is_comment(&words, rest)
-        {
-            break;
-        }
         if after.first().is_some_and(|byte| !byte.is_ascii_whitespace()) {
             return Err("text follows a closing quote; write a quote inside double quotes as \\\"");
+        }
+
+        let is_complete = b"\"'".contains(first) || word.starts_with(b"--");
+        words.push(OsString::from_vec(word));
+        rest = after.trim_ascii_start();
+        if is_complete && rest.starts_with(b"#") && is_comment(&words, rest) {
+            break;
         }
     }
     Ok(words)
@@ -424,6 +422,8 @@ mod tests {
             r"del /share/old\ report",
             "del /a --prev-kv yes",
             "put color dark #333",
+            "put k Apt # 4",
+            r##"put k "{"#text":"hi"}""##,
             r##"put "k" # note"##,
             r##"put "k"#v"##,
         ] {
@@ -432,7 +432,11 @@ mod tests {
             assert!(exit.code == 3 && exit.error.unwrap().starts_with(&start), "{line}");
         }
 
-        for line in [r#"val("k") = "{"a":1}""#, r#"mod("a") > "1" && mod("b") > "1""#] {
+        for line in [
+            r#"val("k") = "{"a":1}""#,
+            r##"val("k") = "a"#b""##,
+            r#"mod("a") > "1" && mod("b") > "1""#,
+        ] {
             let exit = read(format!("{line}\n\n\n\n")).unwrap_err();
             assert!(exit.error.unwrap().starts_with("invalid txn line 1: "), "{line}");
         }
@@ -451,15 +455,20 @@ mod tests {
         };
 
         let compare = r#"val("k") = "v""#;
-        for request in [r#"put k "v w""#, "put k #fff", "put --lease 5 k '#'", "del k", "get a #b"]
-        {
+        for request in [
+            r#"put k "v w""#,
+            "put k #fff --prev-kv",
+            "put --lease 5 k '#'",
+            "del 'k'",
+            "get a '#b'",
+        ] {
             for end in ["\u{a0}", " \u{3000}\u{85}", " # don't add --prefix", "\t# \"v\""] {
                 let saved = read(&format!("\u{a0}{compare}{end}"), &format!("{request}{end}"));
                 assert_eq!(saved, read(compare, request), "{request}{end}");
             }
         }
         assert_eq!(read("val(\"k\")\t=\u{a0}\"v\"", "del k"), read(compare, "del k"));
-        assert_eq!(read(&format!("{compare};"), "put k 'v'#note"), read(compare, "put k v"));
+        assert_eq!(read(&format!("{compare};"), "put k 'v' #note"), read(compare, "put k v"));
 
         let value = &read(compare, "put --lease 5 'k' #fff").success[0].request;
         assert!(matches!(value, Some(Op::RequestPut(put)) if put.value == "#fff"), "{value:?}");

@@ -93,10 +93,10 @@ fn print_members(
     for (id, member) in members {
         let stored = member.peer_urls.clone().unwrap_or_default().join(",");
         let name = if member.name.is_empty() { format!("{id:x}") } else { member.name.clone() };
-        print_line(match new_urls(id) {
+        print_line(cli::masked(&match new_urls(id) {
             Some(to) => format!("{name} moves from {stored} to {}", to.join(",")),
             None => format!("{name} stays at {stored}"),
-        })?;
+        }))?;
     }
     Ok(())
 }

@@ -79,7 +79,7 @@ pub(crate) struct Material {
     pub revoked: Option<Arc<Revoked>>,
     /// The earliest expiry in each certificate file.
     pub expiries: BTreeMap<Part, (String, SystemTime)>,
-    /// Describes the certificates that were skipped in each file, if there are any.
+    /// Describes the last certificate that was skipped in each file, if there is one.
     pub skipped: BTreeMap<Part, String>,
 }
 
@@ -186,14 +186,8 @@ impl Material {
     fn record_skipped(&mut self, part: Part, file: Input, text: &[u8]) {
         self.skipped.remove(&part);
 
-        let lines = pem::skipped_lines(text, "CERTIFICATE");
-        if let [first, others @ ..] = &lines[..] {
-            let more = if others.is_empty() {
-                String::new()
-            } else {
-                format!(", and {} more", others.len())
-            };
-            let problem = format!("skipping the certificate at line {first} of {file}{more}");
+        if let Some(line) = pem::skipped_lines(text, "CERTIFICATE").last() {
+            let problem = format!("skipping the certificate at line {line} of {file}");
             self.skipped.insert(part, problem);
         }
     }

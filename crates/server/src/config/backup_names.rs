@@ -8,6 +8,7 @@ use super::harm;
 use super::keys::{self, KeyMatch};
 use super::table::{Config, Flag, Section};
 use crate::logging::{Level, LogRecord};
+use std::path::Path;
 
 /// Which of `--backup-url` and `--restore-url` are set.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +62,8 @@ impl BackupUrls {
             return Err(LoadError::Verify(format!("{name} is not a setting; {remedy}")));
         }
 
-        let is_reported = harm::is_protection(flag) && (is_used || fits(flag, name, value));
+        let is_reported =
+            harm::is_protection(flag) && (is_used || is_file_key || fits(flag, name, value));
         if is_reported {
             harm::report(config, logs, format!("ignoring {name}, which is not a setting"), remedy);
         }
@@ -74,33 +76,32 @@ impl BackupUrls {
             return flag.is_extension().then_some(flag);
         }
 
-        let is_of_backup = self.has_backup && keys::normalize(name).starts_with("backup");
-        let names_key = has_word(name, &["recipient", "crypt", "keyfile", "passphrase"]);
+        let name = keys::normalize(name);
+        let is_of_backup = self.has_backup && name.starts_with("backup");
+        let names_key =
+            ["recipient", "crypt", "keyfile", "passphrase"].iter().any(|word| name.contains(word));
         if is_of_backup && names_key { Flag::lookup("backup-recipients") } else { None }
     }
 }
 
 /// The values with which scripts turn something off and on.
 const OFF: &[&str] = &["", "false", "no", "off", "none", "disabled"];
-const ON: &[&str] = &["true", "yes", "on", "enabled"];
+const ON: &[&str] = &["true", "yes", "on", "enabled", "1"];
 
 fn is_one_of(value: &str, words: &[&str]) -> bool {
     words.contains(&value.trim().trim_matches(['"', '\'']).to_lowercase().as_str())
-}
-
-fn has_word(name: &str, words: &[&str]) -> bool {
-    words.iter().any(|word| keys::normalize(name).contains(word))
 }
 
 /// Returns whether the `value` that was given under `name` could be one of `flag`.
 fn fits(flag: &Flag, name: &str, value: &str) -> bool {
     match flag.name {
         "backup-url" | "restore-url" => value.contains("://"),
-        // Any text can be a key, but under a name like `ENCRYPTION`, most names a cipher.
+        // Any text can be a secret, but a name like `ENCRYPTION` or `KEY_ID` may hold something else.
         "backup-recipients" | "backup-auth-key-file" => {
-            let is_switch = is_one_of(value, ON) || gocompat::parse_bool(value.trim()).is_ok();
-            let is_named_key = has_word(name, &["recip", "key", "passphrase"]) && !is_switch;
-            is_named_key || value.contains(['/', '.']) || value.contains("age1")
+            let name = keys::normalize(name);
+            let is_secret = ["key", "keyfile", "passphrase"].iter().any(|end| name.ends_with(end));
+            let is_file = value.contains('/') || Path::new(value).exists();
+            (is_secret && !is_one_of(value, ON)) || is_file || value.contains("age1")
         }
         _ => flag.set(&mut Config::default(), value).is_ok(),
     }

@@ -229,7 +229,7 @@ impl<'a> Reader<'a> {
 
             let is_overridden = self.written.contains(flag.id());
             let problem = format!("a repeated configuration file key replaces {}", flag.file_key());
-            let remedy = "merge the repeated keys or sections into one";
+            let remedy = "write each key and section once, also those that << merges";
             match self.harm_of_ignoring(flag, value) {
                 Some(harm) if is_overridden => {
                     harm::report(

@@ -24,7 +24,7 @@ pub fn of_ignoring(
     config: &Config,
     given: &Sources,
 ) -> Option<&'static str> {
-    if has_wal(meant) && !has_wal(config) {
+    if hides_data(config, meant) {
         return Some("the member would start without the data that it names");
     }
     if is_protection(flag) && flag.is_set(meant) && !flag.is_set(config) {
@@ -62,6 +62,15 @@ pub fn of_ignoring(
         .then_some("the member would accept the connections that it forbids")
 }
 
+/// Returns whether `meant` names a WAL or a backend, and `config` a place without one.
+fn hides_data(config: &Config, meant: &Config) -> bool {
+    (has_wal(meant) && !has_wal(config)) || (has_backend(meant) && !has_backend(config))
+}
+
+fn has_backend(config: &Config) -> bool {
+    member::Layout::new(&config.data_path(), None).db.exists()
+}
+
 /// Returns whether `flag` turns on one of oxetcd's own protections of data or access.
 pub fn is_protection(flag: &Flag) -> bool {
     let is_of_backup = flag.section == Section::Backup && flag.default.is_empty();
@@ -87,14 +96,17 @@ pub fn check_paths(config: &mut Config, logs: &mut Vec<LogRecord>) -> Result<(),
     };
 
     let problem = format!("the path {given:?} has quotes, a comment or white space around it");
-    if has_wal(&meant) && !has_wal(config) {
+    if hides_data(config, &meant) {
         return Err(LoadError::Verify(format!(
             "{problem}, so the member would start without the data in {cleaned:?}; remove them \
              from the setting"
         )));
     }
 
-    let remedy = format!("stop the member, move its files to {cleaned:?}, and correct the setting");
+    let remedy = match cleaned.read_dir().is_ok_and(|mut files| files.next().is_some()) {
+        true => format!("{cleaned:?} has files too; find out which data is current, and keep both"),
+        false => format!("stop the member, move its files to {cleaned:?}, and correct the setting"),
+    };
     report(config, logs, problem, remedy);
     Ok(())
 }

@@ -550,7 +550,7 @@ fn second_document_is_reported() {
 
 #[test]
 fn own_settings_are_never_guessed() {
-    for text in ["replicas: 1", "replicas: true", "auto_pilot: true", "backup: {url: /mnt/a}"] {
+    for text in ["replicas: 1", "replicas: true", "auto_pilot: true"] {
         let file = from_yaml("own-guess", text);
         assert_eq!((&file.failure, &file.config), (&None, &Config::default()), "{text}");
         assert_eq!(warnings(&file).len(), 1, "{text}");
@@ -609,11 +609,14 @@ fn near_miss_that_could_expose_or_lose_a_backup_prevents_the_start() {
     assert_eq!(loaded("", &links).failure, None);
 
     // A snapshot job has left these.
+    assert_eq!(from_yaml("near", "backup_url: /mnt/b").config.warnings.len(), 1);
     for (variables, reports) in [
         (&[url, ("ETCD_BACKUP_ENCRYPT", "false")][..], 0),
         (&[url, ("ETCD_BACKUP_RECIPIENT", "none")], 0),
         (&[url, ("ETCD_BACKUP_ENCRYPT", "true")], 1),
-        (&[url, ("ETCD_BACKUP_ENCRYPTION", "AES256")], 1),
+        (&[url, ("ETCD_BACKUP_ENCRYPTION", "aes-256.gcm")], 1),
+        (&[url, ("ETCD_BACKUP_ENCRYPTION_KEY_ID", "alias1")], 1),
+        (&[url, ("ETCD_BACKUP_RECIPIENT", "ops@example.com")], 1),
         (&[url, ("ETCD_BACKUP_RETENTIONS", "7")], 0),
         (&[("ETCD_BACKUP_URI", "s3://b/p")], 1),
     ] {
@@ -1101,6 +1104,18 @@ fn a_misspelled_key_does_not_move_a_member_away_from_its_wal() {
     }
     let wal_dir = format!("{dir_text}/member/wal\r");
     assert!(loaded("", &[("ETCD_WAL_DIR", &wal_dir)]).failure.is_some());
+
+    // A WAL elsewhere does not excuse a missing backend, and a member that has already started in
+    // the wrong place must not be moved over the real one.
+    let variables =
+        [("ETCD_DATA_DIR", &*format!("{dir_text}/ ")), ("ETCD_WAL_DIR", wal_dir.trim())];
+    std::fs::create_dir_all(dir.join("member/snap")).unwrap();
+    std::fs::write(dir.join("member/snap/db"), "").unwrap();
+    assert!(loaded("", &variables).failure.is_some());
+
+    std::fs::create_dir_all(dir.join(" /member/snap")).unwrap();
+    std::fs::write(dir.join(" /member/snap/db"), "").unwrap();
+    assert!(loaded("", &variables).config.warnings[0].remedy.contains("keep both"));
 
     std::fs::remove_dir_all(dir).unwrap();
 }

@@ -189,7 +189,7 @@ impl Default for Settings {
 /// # Errors
 /// Returns zap's message if an output cannot be opened. Also fails if no thread can be started.
 pub fn init(settings: &Settings) -> Result<(), String> {
-    let sinks = sinks(&settings.outputs, &|path| open_file(path, settings))?;
+    let sinks = sinks(&settings.outputs, &|path| open_file(path, settings.rotation.as_ref()))?;
     if LOGGER.get().is_some() {
         return Ok(());
     }
@@ -307,21 +307,9 @@ fn sink(output: &str, open: OpenFile<'_>) -> Result<Box<dyn Write + Send>, Strin
     open(path).map_err(|e| format!("open {path}: {}", gocompat::format_os_error(&e)))
 }
 
-fn open_file(path: &str, settings: &Settings) -> io::Result<Box<dyn Write + Send>> {
-    if let Some(rotation) = &settings.rotation {
-        let error = match RotatingFile::open_or_replace(path.as_ref(), rotation.clone()) {
-            Ok(file) => return Ok(Box::new(file)),
-            Err(e) => gocompat::format_os_error(&e),
-        };
-
-        // Go etcd starts too, and loses its log.
-        write_stderr(&format!("etcd: open {path}: {error}; logging to standard error\n"));
-        let has_stderr = settings.outputs.iter().any(|output| output == "stderr");
-        return Ok(if has_stderr {
-            Box::new(io::sink())
-        } else {
-            Box::new(cli::Blocking(io::stderr()))
-        });
+fn open_file(path: &str, rotation: Option<&Rotation>) -> io::Result<Box<dyn Write + Send>> {
+    if let Some(rotation) = rotation {
+        return Ok(Box::new(rotate::RotatedLog::new(path.into(), rotation.clone())));
     }
 
     // As in zap, only the umask restricts the mode, so that a log shipper running as another user
@@ -531,7 +519,7 @@ mod tests {
     fn unopenable_outputs_return_zap_errors() {
         let error = |outputs: &[&str]| {
             let outputs: Vec<String> = outputs.iter().map(|&o| o.to_owned()).collect();
-            sinks(&outputs, &|path| open_file(path, &Settings::default())).err()
+            sinks(&outputs, &|path| open_file(path, None)).err()
         };
 
         for (outputs, text) in [

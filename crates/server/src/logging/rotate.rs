@@ -138,19 +138,6 @@ impl RotatingFile {
         Ok(rotating)
     }
 
-    /// Like [`RotatingFile::open`], but first creates the directory, and rotates a file that this
-    /// user may not write, as lumberjack does.
-    ///
-    /// # Errors
-    /// Fails like `open`, or if the directory or the file cannot be changed.
-    pub fn open_or_replace(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
-        create_parent(path)?;
-        if path.is_file() && open_for_append(path, 0o600).is_err() {
-            fs::rename(path, backup_name(path, &rotation, &ZonedDateTime::now()))?;
-        }
-        RotatingFile::open(path, rotation)
-    }
-
     fn request_cleanup(&self) {
         // Ignore the result, because the cleanup thread keeps receiving until this sender is
         // dropped.
@@ -208,6 +195,51 @@ impl Write for RotatingFile {
 
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
+    }
+}
+
+/// The log with rotation. As with lumberjack, a file that cannot be opened prevents no start.
+pub struct RotatedLog {
+    path: PathBuf,
+    rotation: Rotation,
+    file: Option<RotatingFile>,
+}
+
+impl RotatedLog {
+    pub fn new(path: PathBuf, rotation: Rotation) -> RotatedLog {
+        let mut log = RotatedLog { path, rotation, file: None };
+        if let Err(e) = log.open() {
+            let reason = format!("open {}: {}", log.path.display(), format_os_error(&e));
+            super::write_stderr(&format!("etcd: {reason}; logging to standard error\n"));
+        }
+        log
+    }
+
+    /// Creates the directory, and first rotates a file that this user may not write.
+    fn open(&mut self) -> io::Result<()> {
+        create_parent(&self.path)?;
+        if self.path.is_file() && open_for_append(&self.path, 0o600).is_err() {
+            fs::rename(&self.path, backup_name(&self.path, &self.rotation, &ZonedDateTime::now()))?;
+        }
+
+        self.file = Some(RotatingFile::open(&self.path, self.rotation.clone())?);
+        Ok(())
+    }
+}
+
+impl Write for RotatedLog {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if self.file.is_none() {
+            let _ = self.open();
+        }
+        match &mut self.file {
+            Some(file) => file.write(line),
+            None => cli::Blocking(io::stderr()).write(line),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

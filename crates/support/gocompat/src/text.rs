@@ -185,7 +185,11 @@ pub fn format_bytes(bytes: u64) -> String {
 /// # Errors
 /// Fails on a misplaced or unclosed quote.
 pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
-    let text = text.trim_matches(['\r', '\n']);
+    // Go reads only the first record. After a comma, the author has continued it.
+    let text = text.trim_start_matches(['\r', '\n']);
+    let is_end = |(at, _): &(usize, &str)| !text[..*at].trim_end().ends_with(',');
+    let text = text.match_indices(['\r', '\n']).find(is_end).map_or(text, |(at, _)| &text[..at]);
+
     let mut items = Vec::new();
     if text.is_empty() {
         return Ok(items);

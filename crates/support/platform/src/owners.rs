@@ -1,9 +1,11 @@
 //! Lets a service start on files that root has written, as after one start by hand.
 
 use crate::check_write_access;
+use rustix::fs::{AtFlags, Gid, Uid, chownat, statat};
 use rustix::process::{getegid, geteuid};
+use std::fs::File;
 use std::io::ErrorKind;
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 
@@ -25,15 +27,30 @@ pub fn inherit_owner(path: &Path) {
     else {
         return;
     };
-    let (Ok(dir), Ok(file)) = (parent.metadata(), path.symlink_metadata()) else { return };
-    if file.uid() != 0 || dir.uid() == 0 {
-        return;
+
+    let _ = give_away(parent, Path::new(path.file_name().unwrap_or_default()));
+}
+
+/// Works on the open directory, because its owner could replace a part of the path with a link.
+fn give_away(parent: &Path, name: &Path) -> std::io::Result<()> {
+    let dir = File::open(parent)?;
+    let owner = dir.metadata()?;
+    let file = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    if file.st_uid != 0 || owner.uid() == 0 {
+        return Ok(());
     }
 
+    let chown = |uid, gid| {
+        let flags = AtFlags::SYMLINK_NOFOLLOW;
+        chownat(&dir, name, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), flags)
+    };
+    chown(owner.uid(), owner.gid())?;
+
     // A container may let root give a file away, but not open it afterward.
-    if lchown(path, Some(dir.uid()), Some(dir.gid())).is_ok() && check_write_access(path).is_err() {
-        let _ = lchown(path, Some(0), Some(file.gid()));
+    if check_write_access(&parent.join(name)).is_err() {
+        chown(0, file.st_gid)?;
     }
+    Ok(())
 }
 
 /// Returns this process's `UID:GID`, if another user's file in `dirs` is closed to it.

@@ -56,21 +56,28 @@ fn check(seeds: Range<u64>) {
 
     run_local(Some(&net), async || {
         let runner = Runner::start(reference, programs).await;
-        let mut go_accepted = 0;
+        let mut compared = Vec::new();
         let mut failures = 0;
         for seed in seeds.clone() {
             let case = Case::generate(seed);
             let comparison = runner.compare(&case.input()).await;
-            go_accepted += u64::from(comparison != Comparison::GoFails);
+            if comparison != Comparison::GoFails {
+                compared.push(case.input().kind);
+            }
             if is_fault(&case.input(), &comparison) {
                 failures += u64::from(report(&runner, seed, case, &comparison).await);
             }
         }
 
         let total = seeds.end - seeds.start;
+        let go_accepted = compared.len() as u64;
         println!("Go accepted {go_accepted} of {total} inputs");
         assert_eq!(failures, 0, "inputs lost the meaning that they have in Go; see above");
         assert!(go_accepted >= total / 10, "too few inputs were compared");
+
+        for kind in [Kind::File, Kind::Environment, Kind::Flags, Kind::Etcdctl, Kind::Txn] {
+            assert!(total < 1000 || compared.contains(&kind), "no {kind:?} was compared");
+        }
     });
 }
 

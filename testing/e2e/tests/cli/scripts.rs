@@ -47,7 +47,8 @@ fn endpoints_and_stray_words_are_read_as_meant() {
     let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 2], dir.path(), &[]);
     let (own, other) = (cluster.server(0).client_address(), cluster.server(1).client_address());
 
-    for (endpoints, count) in [(format!("{own}\r\n"), 1), (format!("{own}\r\n{other}\n"), 2)] {
+    for (endpoints, count) in [(format!("{own}\r\n"), 1), (format!("{own},\r\n{other}\n# prod"), 2)]
+    {
         for line in ["endpoint health", "defrag"] {
             let variables = [("ETCDCTL_ENDPOINTS", &*endpoints), ("ETCDCTL_COMMAND_TIMEOUT", "1m")];
             let output = run_tool(&our_etcdctl(), dir.path(), &variables, &split_args(line), b"");
@@ -60,7 +61,9 @@ fn endpoints_and_stray_words_are_read_as_meant() {
         etcdctl.ok(&format!("defrag {word}"));
         etcdctl.ok(&format!("endpoint health {word}"));
     }
-    for word in ["m2", "192.0.2.1", &other, &format!("{own},{other}")] {
+    for word in
+        ["m2", other.rsplit(':').next().unwrap(), "192.0.2.1", &other, &format!("{own},{other}")]
+    {
         etcdctl.fails(&format!("defrag {word}"), "--endpoints");
         etcdctl.fails(&format!("endpoint status {word}"), "--endpoints");
     }

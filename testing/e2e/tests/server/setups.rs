@@ -25,7 +25,7 @@ fn as_root_and_service(dir: &TempDir) -> Option<(Launch, Launch)> {
     std::fs::copy(oxetcd_binary(), &binary).unwrap();
     chown(dir.path(), Some(SERVICE), Some(SERVICE)).unwrap();
 
-    let root = Launch::new(&oxetcd_binary(), &dir.join("data"));
+    let root = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--peer-auto-tls"]);
     let mut service = root.clone().with_binary(&binary);
     let setpriv = format!("setpriv --reuid={SERVICE} --regid={SERVICE} --clear-groups");
     service.wrapper = setpriv.split(' ').map(str::to_owned).collect();
@@ -84,10 +84,13 @@ fn rotated_log_never_prevents_the_start() {
         let outputs = format!("--log-outputs=stderr,{}", dir.join(name).display());
         let server = service.clone().with_flags(&["--enable-log-rotation", &outputs]).start();
         assert_eq!(server.log().contains("logging to standard error"), !is_written);
+
+        // The file is opened as soon as that is possible.
+        chown(dir.join("closed"), (!is_written).then_some(SERVICE), None).unwrap();
         server.stop();
 
-        let log = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
-        assert_eq!(log.contains("ready to serve"), is_written, "{name}");
+        let log = std::fs::read_to_string(dir.join(name)).unwrap();
+        assert!(log.contains("received signal"), "{name}");
     }
 
     let mut files = dir.path().read_dir().unwrap().map(|entry| entry.unwrap().path());

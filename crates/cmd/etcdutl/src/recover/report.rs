@@ -107,7 +107,7 @@ fn cells(assessment: &Assessment, at: usize) -> Vec<String> {
             let (term, index) = state.last();
             cells.extend([
                 format!("{:x}", state.member_id),
-                state.name().to_owned(),
+                cli::masked(state.name()),
                 term.to_string(),
                 index.to_string(),
                 state.hard_state.commit.to_string(),

@@ -205,11 +205,11 @@ fn serve(
     log_socket_options(config);
     crate::runtime::observation::member_metrics::record_settings(config);
     let connections = net::connections_allowed()?;
-    let credentials = Credentials::open(config)?;
-    let tenant_limits = TenantLimits::open(config, clock)?;
     let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
     platform::inherit_owners_in(&layout.data);
     platform::inherit_owners_in(&layout.wal);
+    let credentials = Credentials::open(config)?;
+    let tenant_limits = TenantLimits::open(config, clock)?;
     member::repair::resume(&disk::RealDisk::shared(), &layout)?;
 
     // Bind the sockets.

@@ -61,6 +61,16 @@ pub const ACCEPTED: &[Accepted] = &[
         applies: |_, found| refuses(found, "write --FLAG=false") || refuses_word(found, "false"),
     },
     Accepted {
+        row: "`put k Apt # 4`",
+        applies: |input, found| {
+            let is_unquoted = |line: &str| {
+                let request = line.split_once(" #").map(|(request, _)| request.trim_end());
+                request.is_some_and(|request| !request.ends_with(['"', '\'']))
+            };
+            refuses(found, "invalid txn line") && input.text.lines().any(is_unquoted)
+        },
+    },
+    Accepted {
         row: "lines after the failure requests",
         applies: |input, found| {
             let lines: Vec<_> = input.text.lines().map(str::trim).collect();
