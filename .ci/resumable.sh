@@ -103,12 +103,39 @@ lock_stage() {
     kill_leftovers
 }
 
+# affected_stages COMMIT: prints this script's stages for the files that differ from COMMIT.
+affected_stages() {
+    local files pattern names file name affected=()
+    files=$(git diff --name-only --no-renames "$1" -- && git ls-files --others --exclude-standard) ||
+        return
+
+    while read -r pattern names; do
+        [[ $pattern != '#'* && -n $pattern ]] || continue
+        while read -r file; do
+            # shellcheck disable=SC2053,SC2206
+            [[ $file != $pattern ]] || affected+=($names)
+        done <<<"$files"
+    done <.ci/affected.txt
+
+    for name in "${stages[@]}"; do
+        if contains "$name" "${affected[@]}"; then echo "$name"; fi
+    done
+}
+
 main() {
     option=
     has_failed=false
     if [ "${1:-}" = --again ] || [ "${1:-}" = --status ]; then
         option=$1
         shift
+    fi
+    if [ "${1:-}" = --changed ]; then
+        local names
+        [ $# = 2 ] || { echo "$0: --changed needs one commit, and no stages" >&2; exit 2; }
+        names=$(affected_stages "$2") || exit 2
+        [ -n "$names" ] || { echo "no stage is affected"; exit; }
+        # shellcheck disable=SC2086
+        set -- $names
     fi
     select_stages "$@"
     touch "$results"
