@@ -4,7 +4,6 @@ use super::der::{self, INTEGER, NULL, Reader, SET, constructed, primitive};
 use super::extensions::Extensions;
 use super::{CertNames, CertSummary};
 use crate::keys::{self, Hash, PublicKey, Scheme};
-use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
@@ -121,7 +120,7 @@ impl Certificate {
             uris: uris.map(|uri| uri.text.clone()).collect(),
             common_name: self.subject.common_name.clone(),
             dns: alt_names.clone().flat_map(|names| names.dns.clone()).collect(),
-            ips: alt_names.flat_map(|names| &names.ips).map(IpAddr::to_canonical).collect(),
+            ips: alt_names.flat_map(|names| names.ips.clone()).collect(),
         }
     }
 
@@ -171,6 +170,14 @@ fn system_time(seconds: i64) -> SystemTime {
     if seconds < 0 { SystemTime::UNIX_EPOCH - distance } else { SystemTime::UNIX_EPOCH + distance }
 }
 
+// The tags of the string types. Go ignores an attribute of any other type.
+const UTF8: u8 = 12;
+const NUMERIC: u8 = 18;
+const PRINTABLE: u8 = 19;
+const T61: u8 = 20;
+const IA5: u8 = 22;
+const BMP: u8 = 30;
+
 impl Name {
     fn read(input: &mut Reader<'_>) -> Option<Name> {
         let raw = input.element()?;
@@ -183,6 +190,9 @@ impl Name {
                 let mut attribute = set.sequence()?;
                 let oid = attribute.oid()?;
                 let (tag, value) = attribute.any()?;
+                if ![UTF8, NUMERIC, PRINTABLE, T61, IA5, BMP].contains(&tag) {
+                    continue;
+                }
                 let value = decode_string(tag, value)?;
 
                 match oid {
@@ -199,13 +209,6 @@ impl Name {
 /// Decodes an attribute value according to its string type. The common name becomes an etcd user
 /// name, so the same bytes must not mean one name to the CA and another here.
 fn decode_string(tag: u8, bytes: &[u8]) -> Option<String> {
-    const UTF8: u8 = 12;
-    const NUMERIC: u8 = 18;
-    const PRINTABLE: u8 = 19;
-    const T61: u8 = 20;
-    const IA5: u8 = 22;
-    const BMP: u8 = 30;
-
     let latin1 = |is_allowed: fn(&u8) -> bool| {
         if !bytes.iter().all(is_allowed) {
             return None;

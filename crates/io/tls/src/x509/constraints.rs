@@ -5,7 +5,7 @@
 
 use super::Certificate;
 use super::der::{Reader, constructed};
-use super::extensions::{AltNames, DNS, EMAIL, IP, URI, parse_ia5_string, parse_ip};
+use super::extensions::{AltNames, DNS, EMAIL, IP, URI, is_unmapped, parse_ia5_string, parse_ip};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -98,7 +98,7 @@ impl NameConstraints {
             subtrees.networks.iter().find(|net| net.contains(ip)).map(Network::text)
         };
 
-        let text = ip.to_canonical().to_string();
+        let text = ip.to_string();
         let is_permitted = self.permitted.networks.is_empty() || find(&self.permitted).is_some();
         let exclusion = find(&self.excluded);
         check_name_allowed("IP address", &text, is_permitted, exclusion.as_deref())
@@ -268,7 +268,7 @@ impl Network {
     /// Parses an address followed by a mask of the same length.
     fn parse(bytes: &[u8]) -> Option<Network> {
         let (address, mask) = bytes.split_at(bytes.len() / 2);
-        let address = parse_ip(address)?;
+        let address = parse_ip(address).filter(is_unmapped)?;
         let mask = parse_ip(mask)?;
 
         let host_bits = address_bit_count(mask) - address_as_u128(mask).count_ones();
@@ -279,12 +279,8 @@ impl Network {
         Some(Network { address, host_bits })
     }
 
-    /// Returns whether `ip` is in this range. An IPv4-mapped address is only in ranges that are
-    /// themselves IPv4-mapped.
     fn contains(&self, ip: IpAddr) -> bool {
-        let family = |ip: IpAddr| (ip.is_ipv4(), ip.to_canonical().is_ipv4());
-
-        if family(ip) != family(self.address) {
+        if ip.is_ipv4() != self.address.is_ipv4() {
             return false;
         }
 
@@ -293,8 +289,7 @@ impl Network {
     }
 
     fn text(&self) -> String {
-        let address = self.address.to_canonical();
-        format!("{address}/{}", address_bit_count(address).saturating_sub(self.host_bits))
+        format!("{}/{}", self.address, address_bit_count(self.address) - self.host_bits)
     }
 }
 

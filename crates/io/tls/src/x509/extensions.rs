@@ -238,6 +238,11 @@ pub(super) fn parse_ia5_string(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| text.is_ascii())
 }
 
+/// Returns `false` for an IPv4 address in IPv6 form, which could evade a name constraint.
+pub(super) fn is_unmapped(ip: &IpAddr) -> bool {
+    ip.to_canonical() == *ip
+}
+
 /// Parses an IP address from 4 or 16 bytes.
 pub(super) fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
@@ -250,7 +255,7 @@ impl AltNames {
         for (tag, name) in value.sequence()?.repeat(Reader::any)? {
             match tag {
                 DNS => names.dns.push(parse_ia5_string(name)?.to_owned()),
-                IP => names.ips.push(parse_ip(name)?),
+                IP => names.ips.push(parse_ip(name).filter(is_unmapped)?),
                 EMAIL => names.emails.push(parse_ia5_string(name)?.to_owned()),
                 URI => names.uris.push(Uri::parse(parse_ia5_string(name)?)?),
                 _ => {}

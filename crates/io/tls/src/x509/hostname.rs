@@ -13,7 +13,7 @@ const LISTED_MAX: usize = 100;
 
 impl Certificate {
     /// Checks that the certificate is valid for `host`, a DNS name or an IP address with optional
-    /// brackets.
+    /// brackets and zone.
     ///
     /// # Errors
     /// Returns Go's message if no SAN matches.
@@ -21,8 +21,9 @@ impl Certificate {
         let names = self.names();
         let unbracketed =
             host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        let (host, is_valid) = match unbracketed.parse::<IpAddr>() {
-            Ok(ip) => (unbracketed, names.ips.contains(&ip.to_canonical())),
+        let address = unbracketed.split('%').next().unwrap_or_default();
+        let (host, is_valid) = match address.parse::<IpAddr>() {
+            Ok(ip) => (address, names.ips.contains(&ip.to_canonical())),
             Err(_) => (host, names.dns.iter().any(|pattern| matches(pattern, host))),
         };
 
