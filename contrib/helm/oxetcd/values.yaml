@@ -178,7 +178,8 @@ hooks:
   # Creates the generated secrets. It is not used with existing secrets or cert-manager.
   # Any image with kubectl on its PATH works. Choose one that you trust, because it sees the keys,
   # and pin it with `digest`. Keep a registry in the name, because CRI-O 1.34 rejects short names.
-  kubectlImage: {registry: docker.io, repository: rancher/kubectl, tag: v1.33.5, digest: ""}
+  # An empty tag selects the cluster's minor version, because kubectl supports only its neighbors.
+  kubectlImage: {registry: registry.k8s.io, repository: kubectl, tag: "", digest: ""}
   podLabels: {}
   podAnnotations: {}
   resources:

@@ -104,10 +104,9 @@ def build_images(directory, _):
     files = {"/coredns": CACHE / "tools/bin/coredns"}
     write_image(directory / "base", name, files, Entrypoint=["/coredns"])
 
-    files = {"/bin/kubectl": CACHE / "kubernetes-1.33/bin/kubectl"}
-    write_image(directory / "chart", "rancher/kubectl:v1.33.5", files)
-
     for minor in KUBERNETES:
+        files = {"/bin/kubectl": CACHE / f"kubernetes-{minor}/bin/kubectl"}
+        write_image(directory / "chart", f"registry.k8s.io/kubectl:v{minor}.0", files)
         build_kubernetes_images(directory, minor)
     build_go_etcd_images(directory)
 

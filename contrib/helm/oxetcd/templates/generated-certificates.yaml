@@ -87,7 +87,10 @@ spec:
             - {name: selected, mountPath: /run/etcd/selected}
       containers:
         - name: kubectl
-          {{- include "oxetcd.container" (list . .Values.hooks.kubectlImage) | nindent 10 }}
+          {{- /* Kubernetes has published this image since 1.28. */}}
+          {{- $tag := printf "v1.%d.0" (max 28 (semver .Capabilities.KubeVersion.Version).Minor) }}
+          {{- $image := merge (deepCopy .Values.hooks.kubectlImage) (dict "tag" $tag) }}
+          {{- include "oxetcd.container" (list . $image) | nindent 10 }}
           resources: {{ toJson .Values.hooks.resources }}
           command: [kubectl, create, --validate=false, --filename=/run/etcd/selected/manifest.json]
           volumeMounts:
