@@ -31,7 +31,7 @@ jobs:
     outputs:
       stages: ${{ steps.list.outputs.stages }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: list
@@ -53,22 +53,22 @@ jobs:
     runs-on: ${{ startsWith(matrix.stage, 'machines-') && vars.CGROUP_V1_RUNNER || 'ubuntu-24.04' }}
     timeout-minutes: 200
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v7
         with:
           go-version: "1.27"
           cache: false
       - uses: actions/setup-python@v6
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: rustup toolchain install 1.100 --component clippy && rustup default 1.100
       # Several stages install Debian packages.
       - run: sudo apt-get update
       # Network namespaces and small file systems need root.
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "$SCRIPT" "$STAGE"
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: results-${{ matrix.stage }}
           path: |

@@ -49,7 +49,7 @@ jobs:
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
         env:
           DEBIAN_FRONTEND: noninteractive
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       # The container runs as root, but the runner's user owns the checkout.
@@ -68,7 +68,7 @@ jobs:
           cargo xtask release --profile "$profile"
           mv "$profile" target/dist/
           rm target/dist/SHA256SUMS
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: dist-${{ matrix.runner }}
           path: target/dist
@@ -78,7 +78,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Install tools
@@ -88,7 +88,7 @@ jobs:
           echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
       - run: rustup toolchain install 1.100 && rustup default 1.100
       - run: cargo xtask book
-      - uses: actions/upload-pages-artifact@v3
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: target/book/html
           retention-days: 30
@@ -108,7 +108,7 @@ jobs:
       id-token: write
       attestations: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Install tools
@@ -116,7 +116,7 @@ jobs:
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/tools" \
             --override-channels --channel conda-forge crane=0.21 cosign=3.0 kubernetes-helm=4
           echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           pattern: dist-*
           path: dist
@@ -137,26 +137,26 @@ jobs:
             packaging/publish images dist "$prefix"
             packaging/publish chart dist "$prefix"
           } >>"$GITHUB_OUTPUT"
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@v4
         with:
           subject-name: ${{ steps.push.outputs.prefix }}/etcd
           subject-digest: ${{ steps.push.outputs.image }}
           push-to-registry: true
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@v4
         with:
           subject-name: ${{ steps.push.outputs.prefix }}/etcd
           subject-digest: ${{ steps.push.outputs.image-noshell }}
           push-to-registry: true
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@v4
         with:
           subject-name: ${{ steps.push.outputs.prefix }}/charts/oxetcd
           subject-digest: ${{ steps.push.outputs.chart }}
           push-to-registry: true
       - run: packaging/publish checksums dist
-      - uses: actions/attest-build-provenance@v3
+      - uses: actions/attest-build-provenance@v4
         with:
           subject-checksums: dist/SHA256SUMS
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: signed
           path: dist
@@ -169,7 +169,7 @@ jobs:
     timeout-minutes: 360
     environment: crates-io
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: rustup toolchain install 1.100 && rustup default 1.100
@@ -184,10 +184,10 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: signed
           path: dist
@@ -205,7 +205,7 @@ jobs:
       pages: write
       id-token: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           fetch-depth: 0
@@ -213,4 +213,4 @@ jobs:
       - id: highest
         run: echo "tag=$(git tag --list 'v*' --sort=version:refname | grep -v -- - | tail -n 1)" >>"$GITHUB_OUTPUT"
       - if: steps.highest.outputs.tag == github.ref_name
-        uses: actions/deploy-pages@v4
+        uses: actions/deploy-pages@v5
