@@ -301,6 +301,7 @@ impl ObjectStore for Repository {
             let created =
                 std::fs::DirBuilder::new().recursive(true).mode(0o700).create(root.join(top));
             created.map_err(|e| self.failed("upload to", &e))?;
+            platform::inherit_owner(&root.join(top));
         }
 
         let mut upload = Upload {
@@ -319,6 +320,10 @@ impl ObjectStore for Repository {
         if let Err(e) = result {
             upload.abort();
             return Err(self.failed("upload to", &e));
+        }
+
+        if let Some(root) = self.local_root() {
+            platform::inherit_owner(&root.join(path));
         }
         Ok(upload.size)
     }

@@ -181,8 +181,8 @@ fn find_old<'a>(
     }
 
     let occupant = members.iter().find(|m| has_any_peer_url(m, urls));
-    // Clusters normally have an odd number of voters, so an even number beside a listed new member
-    // is taken as a replacement in progress.
+    // Clusters normally have an odd number of voters, so an even number with both members is taken
+    // as a replacement in progress.
     let voters = members.iter().filter(|m| !m.is_learner).count();
     let is_in_progress = voters.is_multiple_of(2);
 
@@ -195,7 +195,6 @@ fn find_old<'a>(
             ))
         }
         ([old], _) => Ok(Some(old)),
-        ([], Some(new)) if new.is_learner && is_in_progress => Ok(None),
         ([], new) if was_removed(new.map(|new| new.id)) => Ok(None),
         ([], _) => Err(format!(
             "no member has the name or ID {target}; if it was already removed, start the new \

@@ -371,6 +371,7 @@ fn words_until(
                 (word.to_vec(), after)
             }
         };
+        let after = if after == b";" { &[] } else { after };
         if after.first().is_some_and(|byte| !byte.is_ascii_whitespace()) {
             return Err("text follows a closing quote; write a quote inside double quotes as \\\"");
         }
@@ -378,7 +379,10 @@ fn words_until(
         let is_complete = b"\"'".contains(first) || word.starts_with(b"--");
         words.push(OsString::from_vec(word));
         rest = after.trim_ascii_start();
-        if is_complete && rest.starts_with(b"#") && is_comment(&words, rest) {
+        if is_complete
+            && (rest.starts_with(b"#") || rest.starts_with(b"// "))
+            && is_comment(&words, rest)
+        {
             break;
         }
     }
@@ -469,6 +473,7 @@ mod tests {
         }
         assert_eq!(read("val(\"k\")\t=\u{a0}\"v\"", "del k"), read(compare, "del k"));
         assert_eq!(read(&format!("{compare};"), "put k 'v' #note"), read(compare, "put k v"));
+        assert_eq!(read(compare, "put k 'v';"), read(compare, "put k 'v' // note"));
 
         let value = &read(compare, "put --lease 5 'k' #fff").success[0].request;
         assert!(matches!(value, Some(Op::RequestPut(put)) if put.value == "#fff"), "{value:?}");

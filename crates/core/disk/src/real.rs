@@ -80,9 +80,9 @@ impl Disk for RealDisk {
             .take_while(|p| !p.as_os_str().is_empty() && !p.exists())
             .collect::<Vec<_>>();
         fs::DirBuilder::new().recursive(true).mode(mode).create(path)?;
+        platform::inherit_owner(path);
 
         for created in missing.into_iter().rev() {
-            platform::inherit_owner(created);
             match self.sync_dir(crate::parent_dir(created)) {
                 // Ignore a denied sync of the parent directory, because its permissions can allow
                 // creating entries without allowing it to be opened.

@@ -47,7 +47,7 @@ impl BackupUrls {
         config: &mut Config,
         logs: &mut Vec<LogRecord>,
     ) -> Result<bool, LoadError> {
-        let Some(flag) = self.resembled(name) else { return Ok(false) };
+        let Some(flag) = self.resembled(name, value) else { return Ok(false) };
         if is_one_of(value, OFF) {
             return Ok(false);
         }
@@ -71,7 +71,7 @@ impl BackupUrls {
     }
 
     /// Returns the one of oxetcd's own settings that `name` may be meant for.
-    fn resembled(self, name: &str) -> Option<&'static Flag> {
+    fn resembled(self, name: &str, value: &str) -> Option<&'static Flag> {
         if let KeyMatch::Setting(flag) | KeyMatch::Typo(flag) = keys::match_key(name) {
             return flag.is_extension().then_some(flag);
         }
@@ -80,7 +80,11 @@ impl BackupUrls {
         let is_of_backup = self.has_backup && name.starts_with("backup");
         let names_key =
             ["recipient", "crypt", "keyfile", "passphrase"].iter().any(|word| name.contains(word));
-        if is_of_backup && names_key { Flag::lookup("backup-recipients") } else { None }
+        if is_of_backup && (names_key || value.contains("age1")) {
+            Flag::lookup("backup-recipients")
+        } else {
+            None
+        }
     }
 }
 

@@ -85,6 +85,8 @@ impl std::fmt::Display for LoadError {
 struct CommandLine {
     config: Config,
     given: BTreeSet<&'static str>,
+    /// Each flag with its value, also those that a later one overrides.
+    flag_values: Vec<(String, String)>,
     /// Values of the flags that etcd 3.7 removed, by name.
     removed: BTreeMap<&'static str, String>,
     config_file: String,
@@ -104,7 +106,7 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
     };
     let invocation = if line.is_check { Invocation::Check } else { Invocation::Run };
     let CommandLine { config, given, removed, mut config_file, mut logs, version, rest, .. } = line;
-    let only_in_oxetcd = line.only_in_oxetcd;
+    let CommandLine { only_in_oxetcd, flag_values, .. } = line;
     let mut loaded = LoadedConfig { config, logs: Vec::new(), failure: None, only_in_oxetcd };
 
     if let Some(extra) = rest.first() {
@@ -135,7 +137,16 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
         result
     };
 
-    loaded.failure = result.and_then(|()| harm::check_paths(&mut loaded.config, &mut logs)).err();
+    let flags = flag_values.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let is_ours = |(name, _): &(&str, &str)| {
+        name.trim_start_matches(keys::is_punctuation).starts_with("ETCD_")
+    };
+    let settings =
+        variables.iter().map(|(name, value)| (*name, *value)).filter(is_ours).chain(flags);
+    loaded.failure = result
+        .and_then(|()| harm::check_paths(&mut loaded.config, &mut logs))
+        .and_then(|()| harm::check_unused(settings, &mut loaded.config, &mut logs))
+        .err();
     loaded.logs = logs;
 
     // The flags are listed already, because Go etcd refuses them even beside a file.
@@ -162,6 +173,7 @@ fn parse_args(args: &[String]) -> Result<CommandLine, ParseError> {
     let mut line = CommandLine {
         config: Config::default(),
         given: BTreeSet::new(),
+        flag_values: Vec::new(),
         removed: BTreeMap::new(),
         config_file: String::new(),
         logs: Vec::new(),
@@ -206,6 +218,7 @@ fn parse_flag(
 
     flag.set(&mut line.config, &text).map_err(|reason| invalid_value(name, &text, &reason))?;
     line.given.insert(flag.name);
+    line.flag_values.push((format!("--{name}"), text.clone()));
 
     if flag.is_extension() {
         line.only_in_oxetcd.push((format!("--{name}"), REFUSED_BY_GO));

@@ -163,9 +163,9 @@ repeated later. Input that should protect data or access is never just ignored:
 
 | Input | Prevents the start | Otherwise |
 |---|---|---|
-| A misplaced key, or one that a repeated section omits | if it would restrict access to a TLS listener, or names the member's data | |
-| A key that overrides such a setting | | reported |
-| Quotes, a comment or white space around the data directory | if only the cleaned path has a WAL | reported |
+| A misplaced key, or one that a repeated section omits or that follows `---` | if it would restrict access to a TLS listener or names the member's data, and is not overridden | reported |
+| A misspelled variable; a flag or variable beside a file | if it names the member's data, and no other place is set | reported, if it would restrict access |
+| Quotes, a comment or stray characters around the data directory | if only the cleaned path has the data | reported |
 | A near miss of a backup or restore setting, such as `backup_url` | if its value fits the setting, and it is a file key for a URL or a key, or a URL is set | reported |
 | A near miss of `audit-log-path` or `limits-file` | | reported |
 | A certificate that is indented or damaged, and so skipped | | reported |

@@ -8,10 +8,10 @@
 
 use super::backup_names::BackupUrls;
 use super::cli::LoadError;
-use super::harm;
+use super::harm::{self, Ignored};
 use super::keys::{self, KeyMatch};
 use super::removed::{Removed, Sources, Successor};
-use super::table::{Config, FLAGS, Flag, Section, Slot};
+use super::table::{Config, FLAGS, Flag, Slot};
 use super::yaml::{self, Rules};
 use crate::logging::{Level, LogRecord};
 use serde_json::{Map, Value};
@@ -39,6 +39,9 @@ pub fn read_with_sources(
     config: &mut Config,
     logs: &mut Vec<LogRecord>,
 ) -> Result<Sources, LoadError> {
+    let joined = str::from_utf8(contents).map(read_inner_marks_as_go);
+    let contents = joined.as_ref().map_or(contents, String::as_bytes);
+
     let document = yaml::parse(contents, Rules::Go)
         .map_err(|e| LoadError::Verify(format!("error converting YAML to JSON: yaml: {e}")))?;
     if document.has_more {
@@ -87,6 +90,13 @@ pub fn read_with_sources(
             kind(&other)
         ))),
     }
+}
+
+/// Handles the byte order marks that joining files leaves at the start of a line. libyaml takes
+/// one for indentation. To Go it is part of the key, like any other invisible character.
+fn read_inner_marks_as_go(text: &str) -> String {
+    let lines = format!("\n{}", text.strip_prefix('\u{feff}').unwrap_or(text));
+    lines.replace("\n\u{feff}#", "\n#").replace("\n\u{feff}", "\n\u{2060}").split_off(1)
 }
 
 fn report_refused_by_go(config: &mut Config, logs: &mut Vec<LogRecord>, what: &str) {
@@ -184,35 +194,36 @@ impl<'a> Reader<'a> {
                 continue;
             }
 
-            let record = match keys::match_key(&path) {
-                KeyMatch::Removed(removed) => self.removed_key(&path, removed, value),
-                KeyMatch::Setting(flag) | KeyMatch::Typo(flag) => {
-                    // A setting that is also in its right place overrides this key, except that
-                    // it must not hide the member's data.
-                    let is_overridden =
-                        self.sources.contains(flag.id()) && flag.section != Section::Member;
-                    if !flag.is_extension()
-                        && !is_overridden
-                        && let Some(harm) = self.harm_of_ignoring(flag, value)
-                    {
-                        return Err(LoadError::Verify(format!(
-                            "unknown configuration file key {path}: {harm}; write it as {}, or \
-                             remove it",
-                            flag.file_key()
-                        )));
-                    }
-                    ignored_key_warning(&path, Some(flag))
+            let (similar, is_certain) = match keys::match_key(&path) {
+                KeyMatch::Removed(removed) => {
+                    let record = self.removed_key(&path, removed, value);
+                    self.logs.push(record);
+                    continue;
                 }
-                KeyMatch::Unknown(similar) => ignored_key_warning(&path, similar),
+                KeyMatch::Setting(flag) | KeyMatch::Typo(flag) => (Some(flag), true),
+                KeyMatch::Unknown(similar) => (similar, false),
             };
 
-            self.logs.push(record);
+            if let Some(flag) = similar.filter(|flag| !flag.is_extension())
+                && let Some(meant) = self.meant(flag, value)
+            {
+                let problem = format!("unknown configuration file key {path}");
+                let remedy = format!("write it as {}, or remove it", flag.file_key());
+
+                // An empty value, as in etcd's sample file, does not override a misplaced one.
+                let given = self.written.iter().copied().filter(|id| self.sources.contains(id));
+                let ignored = Ignored { flag, meant, is_certain, problem, remedy };
+                if ignored.check(&given.collect(), self.config, self.logs)? {
+                    continue;
+                }
+            }
+            self.logs.push(ignored_key_warning(&path, similar));
         }
 
         Ok(())
     }
 
-    /// Checks the settings that a repeated key or section has replaced.
+    /// Checks the settings that a repeated key or section has replaced, or that follow `---`.
     fn replaced_keys(
         &mut self,
         earlier: &Map<String, Value>,
@@ -227,25 +238,16 @@ impl<'a> Reader<'a> {
                 continue;
             };
 
-            let is_overridden = self.written.contains(flag.id());
-            let problem = format!("a repeated configuration file key replaces {}", flag.file_key());
-            let remedy = "write each key and section once, also those that << merges";
-            match self.harm_of_ignoring(flag, value) {
-                Some(harm) if is_overridden => {
-                    harm::report(
-                        self.config,
-                        self.logs,
-                        format!("{problem}: {harm}"),
-                        remedy.into(),
-                    );
-                }
-                Some(harm) => {
-                    return Err(LoadError::Verify(format!("{problem}: {harm}; {remedy}")));
-                }
-                None if is_overridden || self.meant(flag, value).is_none() => {}
-                None => {
-                    self.logs.push(LogRecord::new(Level::Warn, &problem).with_str("hint", remedy));
-                }
+            let Some(meant) = self.meant(flag, value) else { continue };
+
+            let problem = format!("a repeated key or a line with --- hides {}", flag.file_key());
+            let remedy = "write each key and section once, in one document".to_owned();
+            let warning = LogRecord::new(Level::Warn, &problem).with_str("hint", &remedy);
+
+            let ignored = Ignored { flag, meant, is_certain: true, problem, remedy };
+            let is_reported = ignored.check(&self.written, self.config, self.logs)?;
+            if !is_reported && !self.written.contains(flag.id()) {
+                self.logs.push(warning);
             }
         }
 
@@ -290,10 +292,6 @@ impl<'a> Reader<'a> {
         let mut meant = self.config.clone();
         apply_setting_leniently(flag, value, &mut meant).ok()?;
         (meant != *self.config).then_some(meant)
-    }
-
-    fn harm_of_ignoring(&self, flag: &Flag, value: &Value) -> Option<&'static str> {
-        harm::of_ignoring(flag, &self.meant(flag, value)?, self.config, &self.sources)
     }
 }
 

@@ -4,11 +4,12 @@
 //! [reported](report) by the start, by `--check-config` and by the doctor.
 
 use super::cli::LoadError;
-use super::removed::Sources;
+use super::keys::KeyMatch;
 use super::table::{Config, Flag, Section};
 use super::{has_wal, keys};
 use crate::logging::{Level, LogRecord};
 use api::pb::oxetcdpb::SettingWarning;
+use std::collections::BTreeSet;
 
 /// Logs a warning, and keeps it in `config` for the doctor.
 pub fn report(config: &mut Config, logs: &mut Vec<LogRecord>, problem: String, remedy: String) {
@@ -16,18 +17,88 @@ pub fn report(config: &mut Config, logs: &mut Vec<LogRecord>, problem: String, r
     config.warnings.push(SettingWarning { problem, remedy });
 }
 
-/// Returns the harm of running with `config` in place of `meant`, which differs from it in `flag`.
-/// `given` are the settings that took effect.
-pub fn of_ignoring(
+const HIDDEN_DATA: &str = "the member would start without the data that it names";
+
+/// Input for one setting that has no effect.
+pub struct Ignored {
+    pub flag: &'static Flag,
+    /// The configuration in which it has its effect.
+    pub meant: Config,
+    /// Whether it is certainly meant for this setting, and not for another program.
+    pub is_certain: bool,
+    pub problem: String,
+    pub remedy: String,
+}
+
+impl Ignored {
+    /// Reports the input if it does harm, and returns whether it does. `given` are the settings
+    /// that took effect.
+    ///
+    /// # Errors
+    /// It does harm, is not overridden, and is certain or names the member's data.
+    pub fn check(
+        self,
+        given: &BTreeSet<&str>,
+        config: &mut Config,
+        logs: &mut Vec<LogRecord>,
+    ) -> Result<bool, LoadError> {
+        let Ignored { flag, meant, is_certain, problem, remedy } = self;
+        let Some(harm) = harm_of(flag, &meant, config, given) else { return Ok(false) };
+
+        if !given.contains(flag.id()) && (is_certain || harm == HIDDEN_DATA) {
+            return Err(LoadError::Verify(format!("{problem}: {harm}; {remedy}")));
+        }
+        report(config, logs, format!("{problem}: {harm}"), remedy);
+        Ok(true)
+    }
+}
+
+/// Checks the flags and variables that have no effect, because they are misspelled or a
+/// configuration file replaces them.
+///
+/// # Errors
+/// The member would start empty beside the data that one of them names.
+pub fn check_unused<'a>(
+    settings: impl Iterator<Item = (&'a str, &'a str)>,
+    config: &mut Config,
+    logs: &mut Vec<LogRecord>,
+) -> Result<(), LoadError> {
+    let is_given = |id: &&str| Flag::lookup(id).is_some_and(|flag| flag.is_set(config));
+    let given = BTreeSet::from_iter(["data-dir", "wal-dir", "name"].into_iter().filter(is_given));
+
+    for (name, value) in settings {
+        let (KeyMatch::Setting(flag) | KeyMatch::Typo(flag) | KeyMatch::Unknown(Some(flag))) =
+            keys::match_key(name)
+        else {
+            continue;
+        };
+
+        // Backup scripts use the names of oxetcd's own settings.
+        let mut meant = config.clone();
+        if !flag.is_extension() && flag.set(&mut meant, value).is_ok() {
+            let problem = format!("{name:?} has no effect");
+            let remedy = format!("set {} in its place, or remove it", flag.id());
+            Ignored { flag, meant, is_certain: false, problem, remedy }
+                .check(&given, config, logs)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the harm of running with `config` in place of `meant`, which may differ in `flag`.
+fn harm_of(
     flag: &Flag,
     meant: &Config,
     config: &Config,
-    given: &Sources,
+    given: &BTreeSet<&str>,
 ) -> Option<&'static str> {
-    if hides_data(config, meant) {
-        return Some("the member would start without the data that it names");
+    if meant == config || !flag.is_set(meant) {
+        return None;
     }
-    if is_protection(flag) && flag.is_set(meant) && !flag.is_set(config) {
+    if hides_data(config, meant) {
+        return Some(HIDDEN_DATA);
+    }
+    if is_protection(flag) && !flag.is_set(config) {
         return Some("the member would run without this protection");
     }
 
@@ -58,7 +129,7 @@ pub fn of_ignoring(
     };
 
     let uses_tls = urls.iter().any(|url| url.is_tls());
-    (restricts_access && uses_tls && flag.is_set(meant))
+    (restricts_access && uses_tls)
         .then_some("the member would accept the connections that it forbids")
 }
 
@@ -83,10 +154,11 @@ pub fn is_protection(flag: &Flag) -> bool {
 /// # Errors
 /// The member would start empty beside its data.
 pub fn check_paths(config: &mut Config, logs: &mut Vec<LogRecord>) -> Result<(), LoadError> {
+    let is_stray = |c: char| " \"'“”‘’;,".contains(c) || !gocompat::is_printable(c);
     let mut meant = config.clone();
     for value in [&mut meant.name, &mut meant.data_dir, &mut meant.wal_dir] {
         let without_comment = value.split(" #").next().unwrap_or_default();
-        *value = without_comment.trim().trim_matches(['"', '\'']).to_owned();
+        *value = without_comment.trim_matches(is_stray).to_owned();
     }
 
     let paths = |config: &Config| [config.data_path(), config.wal_path().unwrap_or_default()];
@@ -95,7 +167,7 @@ pub fn check_paths(config: &mut Config, logs: &mut Vec<LogRecord>) -> Result<(),
         return Ok(());
     };
 
-    let problem = format!("the path {given:?} has quotes, a comment or white space around it");
+    let problem = format!("the path {given:?} has quotes, a comment or stray characters around it");
     if hides_data(config, &meant) {
         return Err(LoadError::Verify(format!(
             "{problem}, so the member would start without the data in {cleaned:?}; remove them \

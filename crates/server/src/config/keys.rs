@@ -143,8 +143,13 @@ fn find_exact(normal: &str) -> Option<&'static Flag> {
 /// Drops case, punctuation and the prefix of a variable, so that `ETCD_DATA_DIR`, `--data-dir` and
 /// `dataDir` are equal.
 pub fn normalize(key: &str) -> String {
-    let key = key.to_lowercase();
-    key.strip_prefix("etcd_").unwrap_or(&key).replace(['-', '_', '.', ' '], "")
+    let key = key.trim_start_matches(is_punctuation).to_lowercase();
+    key.strip_prefix("etcd_").unwrap_or(&key).replace(is_punctuation, "")
+}
+
+/// Includes the characters that an editor does not show.
+pub fn is_punctuation(c: char) -> bool {
+    !c.is_alphanumeric()
 }
 
 /// Returns the incorrect but plausible configuration file keys that users write for `flag`, such as

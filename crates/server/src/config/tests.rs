@@ -523,6 +523,7 @@ fn file_is_read_however_it_was_saved() {
         clean.replace('8', "010"),
         clean.replace('8', "8e0"),
         format!("name: other\n{clean}"),
+        format!("# managed\n\u{feff}unknown: 1\n\u{feff}# more\n{clean}"),
         format!("{}<<: [{{name: n1}}, {{name: other}}]", clean.replace("name: n1\n", "")),
     ] {
         assert_eq!(read(text.as_bytes()).as_ref(), Ok(&expected), "{text:?}");
@@ -598,6 +599,7 @@ fn near_miss_that_could_expose_or_lose_a_backup_prevents_the_start() {
         from_yaml("near", "backup-url: file:///a\nbackup_retention: 0"),
         loaded("", &[url, ("ETCD_BACKUP_RECIPIENT", "age1")]),
         loaded("", &[url, ("ETCD_BACKUP_AUTH_KEY", "a")]),
+        loaded("", &[url, ("ETCD_BACKUP_PUBLIC_KEY", "age1")]),
         loaded("", &[url, ("ETCD_BACKUP_ENCRYPT", "/etc/key")]),
         loaded("", &[url, ("ETCD_BACKUP_AGE_RECIPIENTS", "age1")]),
     ] {
@@ -1041,6 +1043,9 @@ fn repeated_key_is_refused_if_it_omits_a_restriction_and_reported_if_it_lifts_on
     for (text, reports) in [
         (format!("{tls}\nS: {{auto-tls: true}}"), None),
         (format!("{tls}\nS:"), None),
+        (tls.replace("\nS", "\n---\nS"), None),
+        (tls.replace("{client-cert-auth: true}", "\n\u{a0}\u{a0}client-cert-auth: true"), None),
+        (tls.replace('S', "tls"), Some(1)),
         (format!("{tls}\n<<: {{S: {{auto-tls: true}}}}"), None),
         (format!("{tls}\nS: {{client-cert-auth: false}}"), Some(1)),
         (format!("{tls}\nS: {{client-cert-auth: true, auto-tls: true}}"), Some(0)),
@@ -1053,6 +1058,18 @@ fn repeated_key_is_refused_if_it_omits_a_restriction_and_reported_if_it_lifts_on
         let mut config = Config::default();
         let result = read_file(text.replace('S', "client-transport-security"), &mut config);
         assert_eq!(result.ok().map(|()| config.warnings.len()), reports, "{text}");
+    }
+}
+
+#[test]
+fn variable_that_would_restrict_access_is_reported() {
+    let tls = "--listen-client-urls=https://127.0.0.1:1";
+
+    for name in ["ETCD_CA_FILE", "ETCD_TRUSTED_CA", "\u{feff}ETCD_TRUSTED_CA_FILE"] {
+        for (line, reports) in [(tls, 1), (&format!("{tls} --trusted-ca-file=b"), 0), ("", 0)] {
+            let LoadedConfig { failure, config, .. } = loaded(line, &[(name, "a")]);
+            assert_eq!((failure, config.warnings.len()), (None, reports), "{name} {line}");
+        }
     }
 }
 
@@ -1093,9 +1110,26 @@ fn a_misspelled_key_does_not_move_a_member_away_from_its_wal() {
     std::fs::write(dir.join("member/wal/0.wal"), "").unwrap();
     assert!(matches!(from_yaml("moved", &text).failure, Some(LoadError::Verify(_))));
 
-    // Nor do the remains of a file of variables.
     let dir_text = dir.to_str().unwrap();
-    for form in ["DIR\r", "\"DIR\"", "'DIR' # data", " DIR\u{a0}"] {
+    for start in
+        ["member:\n  data-dir", "data-dir\u{a0}", "name: a\n---\ndata-dir", "#\n\u{feff}data-dir"]
+    {
+        let refused = from_yaml("moved", &format!("{start}: {dir_text}")).failure;
+        assert!(refused.unwrap().to_string().contains("would start without the data"), "{start}");
+    }
+    for (line, name) in [
+        ("", "ETCD_DATADIR"),
+        ("", "\u{feff}ETCD_DATA_DIR"),
+        ("--config-file=/dev/null", "ETCD_DATA_DIR"),
+    ] {
+        assert!(loaded(line, &[(name, dir_text)]).failure.is_some(), "{name}");
+    }
+    let chosen = loaded("--data-dir=/nowhere", &[("ETCD_DATADIR", dir_text)]);
+    assert_eq!((chosen.failure, chosen.config.warnings.len()), (None, 1));
+
+    // Nor do the remains of a file of variables.
+    for form in ["DIR\r", "\"DIR\"", "'DIR' # data", " DIR\u{a0}", "“DIR”", "DIR;", "DIR\u{200b}"]
+    {
         let refused = loaded("", &[("ETCD_DATA_DIR", &form.replace("DIR", dir_text))]).failure;
         assert!(refused.unwrap().to_string().contains("would start without the data"), "{form:?}");
 

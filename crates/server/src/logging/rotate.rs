@@ -248,7 +248,9 @@ fn create_parent(path: &Path) -> io::Result<()> {
 }
 
 fn open_for_append(path: &Path, mode: u32) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).mode(mode).open(path)
+    let file = OpenOptions::new().create(true).append(true).mode(mode).open(path)?;
+    platform::inherit_owner(path);
+    Ok(file)
 }
 
 /// Returns the parts of a rotated file's name before and after the timestamp.

@@ -185,7 +185,7 @@ impl Parsed {
     }
 
     /// Refuses positional arguments beyond the first `count`, which Go's tools drop.
-    /// Those that change no meaning may stay: an empty one, and `true` after a switch.
+    /// Those that change no meaning may stay: a blank one, and `true` after a switch.
     ///
     /// # Errors
     /// Exits with code 128, naming the first such argument.
@@ -227,7 +227,11 @@ impl Parsed {
             let switch_value = if self.is_switch_value(index) { boolean(arg) } else { None };
             let remedy = match switch_value {
                 Some(false) => "to turn a flag off, write --FLAG=false",
-                None if !arg.is_empty() && has_meaning(&String::from_utf8_lossy(arg)) => remedy,
+                None if !arg.trim_ascii().is_empty()
+                    && has_meaning(&String::from_utf8_lossy(arg)) =>
+                {
+                    remedy
+                }
                 _ => continue,
             };
 

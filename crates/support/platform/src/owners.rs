@@ -20,15 +20,17 @@ pub fn inherit_owners_in(dir: &Path) {
     }
 }
 
-/// Tries to give root's file or directory at `path` to the owner of its directory.
+/// Tries to give root's file at `path`, and the directories that lead to it, to the owner of the
+/// enclosing directory.
 pub fn inherit_owner(path: &Path) {
     let dirs = DIRS.read().unwrap_or_else(PoisonError::into_inner);
-    let Some(parent) = path.parent().filter(|dir| dirs.iter().any(|known| dir.starts_with(known)))
-    else {
-        return;
-    };
+    let is_inside = |path: &&Path| dirs.iter().any(|dir| path.starts_with(dir) && path != dir);
 
-    let _ = give_away(parent, Path::new(path.file_name().unwrap_or_default()));
+    for path in Vec::from_iter(path.ancestors().take_while(is_inside)).into_iter().rev() {
+        if let Some((parent, name)) = path.parent().zip(path.file_name()) {
+            let _ = give_away(parent, name.as_ref());
+        }
+    }
 }
 
 /// Works on the open directory, because its owner could replace a part of the path with a link.
@@ -62,7 +64,8 @@ pub fn missing_owner(dirs: &[&Path]) -> Option<String> {
         is_denied && path.metadata().is_ok_and(|file| file.uid() != uid)
     };
 
-    let entries = dirs.iter().flat_map(|dir| dir.read_dir()).flatten().flatten();
+    // The first directory may be a mount point, with entries of its own.
+    let entries = dirs.iter().skip(1).flat_map(|dir| dir.read_dir()).flatten().flatten();
     let mut paths = dirs.iter().map(PathBuf::from).chain(entries.map(|entry| entry.path()));
     paths.any(|path| is_closed(&path)).then(|| format!("{uid}:{}", getegid().as_raw()))
 }

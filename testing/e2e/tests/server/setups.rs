@@ -1,6 +1,6 @@
 //! Starts members as machines that work with Go etcd do, and with settings that have no effect.
 
-use crate::tools::Etcdctl;
+use crate::tools::{Etcdctl, wait_until};
 use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::CLUSTER_TIMEOUT;
 use oxetcd_e2e::paths::oxetcd_binary;
@@ -25,7 +25,10 @@ fn as_root_and_service(dir: &TempDir) -> Option<(Launch, Launch)> {
     std::fs::copy(oxetcd_binary(), &binary).unwrap();
     chown(dir.path(), Some(SERVICE), Some(SERVICE)).unwrap();
 
-    let root = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--peer-auto-tls"]);
+    let audit = format!("--audit-log-path={}", dir.join("audit.log").display());
+    let backup = format!("--backup-url=file://{}", dir.path().display());
+    let flags = ["--peer-auto-tls", &audit, &backup];
+    let root = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&flags);
     let mut service = root.clone().with_binary(&binary);
     let setpriv = format!("setpriv --reuid={SERVICE} --regid={SERVICE} --clear-groups");
     service.wrapper = setpriv.split(' ').map(str::to_owned).collect();
@@ -49,6 +52,8 @@ fn service_starts_on_the_files_that_root_has_written() {
     chown(&root.data_dir, Some(SERVICE), Some(SERVICE)).unwrap();
     let server = root.start();
     Etcdctl::new(&server.client_url()).ok("put k v");
+    let has_upload = || dir.join("snapshots").metadata().is_ok_and(|top| top.uid() == SERVICE);
+    wait_until("the backup", || has_upload().then_some(()));
     server.stop();
 
     let service = Launch { client_port: root.client_port, peer_port: root.peer_port, ..service };
@@ -139,7 +144,7 @@ fn ignored_protections_are_reported_by_the_start_the_check_and_the_doctor() {
 
     let skipped = format!("skipping the certificate at line {} of", first.lines().count() + 1);
     let doctor = connect(&pair).wait_for_finding(&skipped);
-    for report in [&skipped, "white space around it", "a repeated configuration", "flat file key"] {
+    for report in [&skipped, "stray characters around it", "a repeated key", "flat file key"] {
         assert!(server.wait_for_log(report, CLUSTER_TIMEOUT), "{report}: {}", server.log());
         assert!(check.contains(report) && doctor.contains(report), "{report}: {check}{doctor}");
     }

@@ -33,7 +33,8 @@ pub struct Document {
     pub value: Value,
     /// Whether anything follows after a line with `---` or `...`. It need not be valid.
     pub has_more: bool,
-    /// Each value that a repeated key has replaced, inside mappings with its enclosing keys.
+    /// The later documents, and each value that a repeated key has replaced, with its enclosing
+    /// keys.
     pub replaced: Vec<Map<String, Value>>,
 }
 
@@ -53,11 +54,16 @@ pub fn parse(contents: &[u8], rules: Rules) -> Result<Document, String> {
     };
 
     let value = reader.node(0)?.unwrap_or_default();
-    let replaced = std::mem::take(&mut reader.replaced);
+    let mut replaced = std::mem::take(&mut reader.replaced);
+    let mut has_more = false;
     let has_more = loop {
         match reader.node(0) {
-            Ok(None) => break false,
+            Ok(None) => break has_more,
             Ok(Some(Value::Null)) => {}
+            Ok(Some(Value::Object(later))) => {
+                replaced.push(later);
+                has_more = true;
+            }
             // Go drops the rest of a file whose first line is indented more than the next.
             Err(problem) if !reader.events.has_passed_marker() => {
                 return Err(format!("{problem}; is the first key indented more than this one?"));

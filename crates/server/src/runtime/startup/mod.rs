@@ -3,6 +3,7 @@
 pub mod check;
 mod handles;
 pub mod join;
+mod owners;
 pub mod repair;
 pub mod settings_log;
 pub mod start;

@@ -2,6 +2,7 @@
 
 use super::handles::{self, BackupSecret};
 use super::join;
+use super::owners;
 use super::repair;
 use crate::config::gates::Gate;
 use crate::config::{Config, Url};
@@ -123,7 +124,8 @@ pub fn run(
     spawn_in(lifecycle, "acceptor", move || {
         let exit =
             serve(&acceptor_config, verify, &acceptor_lifecycle, acceptor_host, &acceptor_running);
-        acceptor_lifecycle.report_exit(exit.map_err(|error| with_chown(&acceptor_config, error)));
+        acceptor_lifecycle
+            .report_exit(exit.map_err(|error| owners::with_chown(&acceptor_config, error)));
     })?;
     let fatal = match lifecycle.take_exit()? {
         ExitReason::Failed(fatal) => fatal,
@@ -166,25 +168,6 @@ pub fn run(
     Ok(ExitReason::Failed(fatal))
 }
 
-/// Adds the remedy to an error about the member's files, if some belong to another user.
-pub(super) fn with_chown(config: &Config, error: Fatal) -> Fatal {
-    if !matches!(error, Fatal::File(_) | Fatal::Wal(_) | Fatal::Store(_)) {
-        return error;
-    }
-
-    let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
-    let owner = platform::missing_owner(&[&layout.member, &layout.snap, &layout.wal]);
-    let Some(owner) = owner else { return error };
-
-    let dirs = [Some(layout.member), config.wal_path()].into_iter().flatten();
-    let dirs = Vec::from_iter(dirs.map(|dir| cli::advice::shell_quoted(&dir.to_string_lossy())));
-    Fatal::File(format!(
-        "{error}. Some files belong to another user; if this one should run the member, run as \
-         root: chown -R {owner} {}",
-        dirs.join(" ")
-    ))
-}
-
 /// Starts all threads, accepts clients until the member stops, and stops the threads again.
 ///
 /// The steps leave the files, sockets and queues in this function's variables, so that an error
@@ -206,8 +189,7 @@ fn serve(
     crate::runtime::observation::member_metrics::record_settings(config);
     let connections = net::connections_allowed()?;
     let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
-    platform::inherit_owners_in(&layout.data);
-    platform::inherit_owners_in(&layout.wal);
+    owners::inherit(config, &layout);
     let credentials = Credentials::open(config)?;
     let tenant_limits = TenantLimits::open(config, clock)?;
     member::repair::resume(&disk::RealDisk::shared(), &layout)?;

@@ -342,9 +342,8 @@ fn with_self_signed(
     }
 
     let generated = self_signed_cert(&dir, &hosts, years).map_err(Fatal::Config)?;
-    for path in [disk::parent_dir(&dir), &dir, &generated.cert, &generated.key] {
-        platform::inherit_owner(path);
-    }
+    platform::inherit_owner(&generated.cert);
+    platform::inherit_owner(&generated.key);
 
     let cert = generated.cert.display().to_string();
     let key = generated.key.display().to_string();

@@ -10,7 +10,7 @@ mod report;
 pub use report::Report;
 
 use super::join;
-use super::start;
+use super::{owners, start};
 use crate::config::{self, Config, LoadError, LoadedConfig};
 use crate::logging::{self, LogRecord};
 use crate::runtime::clients::net;
@@ -210,7 +210,7 @@ impl Attempt {
                 let text = format!("the member would fetch its data from a peer: {error}");
                 report.add(Severity::Warning, text, "make sure that the other members are healthy");
             }
-            Err(error) => report.add_error(&start::with_chown(config, error)),
+            Err(error) => report.add_error(&owners::with_chown(config, error)),
         }
     }
 }
