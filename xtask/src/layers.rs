@@ -8,8 +8,11 @@ const LAYERS: &[(&str, &str, &str)] = &[
         "runtime::",
         "process observation state reads watches peers maintenance clients engine startup",
     ),
-    // STORE
-
+    (
+        "crates/core/store/src/",
+        "",
+        "error tree index backend auth state usage read digest v2 prepare store apply lessor watch",
+    ),
     // GRPC
 
     // ETCDCTL

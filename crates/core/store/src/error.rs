@@ -71,3 +71,11 @@ impl From<bolt::Error> for Error {
         }
     }
 }
+
+pub(crate) fn decode_error(bucket: &str, e: &dyn std::fmt::Display) -> Error {
+    Error::Fatal(format!("cannot decode a value in bucket {bucket}: {e}"))
+}
+
+pub(crate) const fn exhausted(text: &'static str) -> api::Error {
+    api::Error::Coded(api::Code::ResourceExhausted, std::borrow::Cow::Borrowed(text))
+}

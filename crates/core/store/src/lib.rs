@@ -7,90 +7,69 @@
 //!                     └── freeze ─► Flush (one backend transaction, with compaction deletes)
 //! ```
 //!
+//! Each module imports only from those above it in this table, which `cargo xtask tidy` checks.
+//!
+//! | Module | Subject |
+//! |---|---|
+//! | `error`, `tree` | The error type, and a copy-on-write tree |
+//! | `index` | The revisions of each key, in memory |
+//! | `backend` | The database file, its overlay, and the index checkpoint |
+//! | `auth` | Users, roles and permissions |
+//! | `state` | What is published: [`Applied`] and [`Change`] |
+//! | `usage` | Stored bytes, memory and counters |
+//! | `read` | Ranges and compares |
+//! | `digest` | Hashes and digests that compare two states |
+//! | `v2` | What remains of etcd's v2 store |
+//! | `prepare` | The work on a write before it is applied |
+//! | `store` | The mutable [`Store`]: open, flush, compaction and defragmentation |
+//! | `apply` | What each committed entry changes |
+//! | `lessor`, `watch` | Lease deadlines and watchers, which follow the results of apply |
+//!
 //! Invariants:
 //!
 //! - The backend contents and HashKV results are identical to Go etcd's.
 //! - The effect of an entry depends only on the entry and the current state.
 //! - The consistent index is written in the same backend transaction as the effects of its entry.
 
-mod applied;
 mod apply;
-mod attached;
 pub mod auth;
 mod backend;
-pub mod capture;
-mod change;
-mod checkpoint;
-mod compaction;
-mod compare;
-mod conflict;
-mod counts;
-mod data_digest;
-mod defrag;
 mod digest;
-mod encoded;
-mod entry;
 mod error;
-mod hash;
-mod history;
 mod index;
-mod key_history;
 pub mod lessor;
-mod members;
-mod memory;
-pub mod offline;
-mod packed;
-mod pins;
-mod prefetch;
-mod published;
-mod quick;
-mod range;
-mod range_stream;
-mod records;
-mod response_limit;
-mod restore;
-mod schema;
-mod size_tally;
-mod sizes;
-mod space;
-mod spans;
+mod prepare;
+mod read;
+mod state;
 mod store;
 mod tree;
+mod usage;
 mod v2;
-mod v2_data;
-pub mod validate;
-mod values;
-mod verify;
 pub mod watch;
-mod wheel;
 
-pub use applied::{Applied, Lease};
 pub use apply::{ApplyResult, AssignedToken, ConfChangeResult, Effect, Reply};
-pub use backend::CancelCheck;
+pub use backend::checkpoint::CheckpointOptions;
+pub use backend::offline::{read_changing_pages, read_commit_id, read_consistent_index};
+pub use backend::schema::{FORMER_TERMS, RESTORED_FROM};
+pub use backend::{
+    CancelCheck, ChangeContext, Downgrade, Member, capture, member_json, offline, promotion_json,
+};
 pub use bolt::{DbSnapshot, ReclaimCursor, YieldHook};
-pub use change::{Change, Event, EventVisitor, History, Prev, StoredValue};
-pub use checkpoint::CheckpointOptions;
-pub use compaction::{CompactionPhase, SweepLimit, SweepResult};
-pub use conflict::{Conflict, ConflictError};
-pub use counts::{Counts, Kind, TTL_BOUNDS};
-pub use defrag::Defragment;
-pub use digest::Digests;
-pub use encoded::{EncodedRange, RangeCursor, RangeOutput};
-pub use entry::{CheckedEntry, InvalidEntry, check_entry, is_v2, min_etcd_version};
+pub use digest::{BufferedCrc, Conflict, ConflictError, Digests};
 pub use error::Error;
-pub use hash::{BufferedCrc, KvHash};
-pub use members::{ChangeContext, Downgrade, Member, member_json, promotion_json};
-pub use memory::{Cost, Estimator, MemoryLimits};
-pub use pins::{StatePin, StatePins};
-pub use prefetch::Prefetch;
-pub use published::Published;
-pub use range_stream::RangeStream;
-pub use schema::{FORMER_TERMS, RESTORED_FROM};
-pub use size_tally::{KeySize, SizeTally};
-pub use sizes::StoredSize;
-pub use space::Reclaim;
-pub use store::{Flush, Options, REVISION_MAX, Store, Writer};
-pub use store::{read_changing_pages, read_commit_id, read_consistent_index};
-pub use v2::v2_snapshot_json;
-pub use v2_data::V2Data;
-pub use values::PreparedValues;
+pub use index::StoredValue;
+pub use prepare::{
+    CheckedEntry, InvalidEntry, Prefetch, PreparedValues, check_entry, is_v2, min_etcd_version,
+    validate,
+};
+pub use read::{
+    Cost, EncodedRange, Estimator, RangeCursor, RangeOutput, RangeStream, StatePin, StatePins,
+};
+pub use state::{Applied, Change, Event, KvHash, Lease, MemoryLimits, Prev, Published};
+pub use store::{
+    CompactionPhase, Defragment, Flush, Options, REVISION_MAX, Reclaim, Store, SweepLimit,
+    SweepResult, Writer,
+};
+pub use usage::{Counts, KeySize, Kind, SizeTally, StoredSize, TTL_BOUNDS};
+pub use v2::{V2Data, v2_snapshot_json};
+pub use watch::{EventVisitor, History};

@@ -2,7 +2,6 @@
 //! leader, which skips the log entries that would have revoked it.
 
 use super::Auth;
-use crate::Store;
 use api::pb::authpb::Permission;
 use std::sync::Arc;
 
@@ -67,24 +66,7 @@ impl Auth {
     }
 
     /// Revokes the existing logins of `user`, whose password was set at the current revision.
-    pub(super) fn password_set(&mut self, user: &str) {
+    pub(crate) fn password_set(&mut self, user: &str) {
         Arc::make_mut(&mut self.password_revisions).insert(user.to_owned(), self.revision);
-    }
-}
-
-impl Store {
-    /// Keeps existing logins valid after a database snapshot is installed, for users whose password
-    /// hash is unchanged. `earlier` is the auth state of the store that the snapshot replaces.
-    pub fn inherit_logins(&mut self, earlier: &Auth) {
-        let Auth { users, password_revisions, .. } = &mut self.state.auth;
-        for (name, revision) in Arc::make_mut(password_revisions) {
-            if let Some(user) = users.get(name)
-                && let Some(old) = earlier.users.get(name)
-                && user.password == old.password
-                && let Some(old_revision) = earlier.password_revisions.get(name)
-            {
-                *revision = *old_revision;
-            }
-        }
     }
 }

@@ -1,9 +1,10 @@
 //! Users, roles and permission checks, following Go etcd's `server/auth/store.go`.
 //!
 //! ```text
-//! raft log request ─► apply.rs: users, roles, revision ─► Auth (immutable, in every Applied)
-//!                        └─► backend                        │
-//! AuthInfo (user, revision) + request ─► check.rs ◄─────────┘ range_perms.rs ─ intervals.rs
+//! raft log request ─► apply/auth.rs ─► Auth (immutable, in every Applied), and the backend
+//!                                        │ range_perms.rs ─ intervals.rs
+//!                                        ▼
+//! AuthInfo (user, revision) + request ─► state/permissions.rs
 //! ```
 //!
 //! Invariants:
@@ -13,20 +14,21 @@
 //! - Backend records are byte-identical to Go etcd's.
 //! - Every change to a user or role increments the auth revision by one.
 
-mod apply;
-mod check;
 mod credentials;
 mod intervals;
 mod legacy;
 mod range_perms;
 mod sort;
 
-pub(crate) use apply::needs_admin;
+pub(crate) use intervals::point_end;
+pub(crate) use legacy::password_hash;
+pub(crate) use range_perms::is_valid_range;
+pub(crate) use sort::sort;
 
-use crate::backend::Backend;
-use crate::{Error, schema};
-use api::pb::authpb;
+use crate::backend::{Backend, schema};
+use crate::error::{Error, decode_error};
 use api::pb::etcdserverpb::AuthRoleGrantPermissionRequest;
+use api::pb::{authpb, etcdserverpb as pb};
 use bytes::Bytes;
 use prost::Message as _;
 use range_perms::RangePermissions;
@@ -34,14 +36,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 /// Name of the superuser, which cannot be deleted while authentication is enabled.
-const ROOT_USER: &str = "root";
+pub(crate) const ROOT_USER: &str = "root";
 /// Name of the role that grants all permissions.
-const ROOT_ROLE: &str = "root";
-
-pub(crate) const ENABLED: &[u8] = b"authEnabled";
-const REVISION: &[u8] = b"authRevision";
-/// Auth revision of a store that has never had users or roles.
-const FIRST_REVISION: u64 = 1;
+pub(crate) const ROOT_ROLE: &str = "root";
 
 /// The identity under which a request runs (`AuthInfo` in Go etcd). The default is anonymous.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,24 +58,27 @@ pub enum AccessType {
 /// The users and roles of one applied state. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Auth {
-    enabled: bool,
-    revision: u64,
-    users: Arc<BTreeMap<String, Arc<authpb::User>>>,
-    roles: Arc<BTreeMap<String, Arc<authpb::Role>>>,
+    pub(crate) enabled: bool,
+    pub(crate) revision: u64,
+    pub(crate) users: Arc<BTreeMap<String, Arc<authpb::User>>>,
+    pub(crate) roles: Arc<BTreeMap<String, Arc<authpb::Role>>>,
     /// Effective key permissions of each user, derived from `users` and `roles` at the first check.
     /// A series of grants would otherwise merge them again for each grant and each user.
-    range_perms: Arc<BTreeMap<String, Arc<OnceLock<RangePermissions>>>>,
+    pub(crate) range_perms: Arc<BTreeMap<String, Arc<OnceLock<RangePermissions>>>>,
     /// For each user, the auth revision since which this member knows the password to be unchanged.
     /// It is kept in memory only and differs between members, so applying an entry must not depend
     /// on it.
-    password_revisions: Arc<BTreeMap<String, u64>>,
+    pub(crate) password_revisions: Arc<BTreeMap<String, u64>>,
     /// The result of [`Auth::hash_contents`] at `revision`.
-    contents_hash: u32,
+    pub(crate) contents_hash: u32,
     /// The result of [`Auth::estimate_memory`] at `revision`.
     pub(crate) memory_bytes: usize,
 }
 
 impl Auth {
+    /// Auth revision of a store that has never had users or roles.
+    pub(crate) const FIRST_REVISION: u64 = 1;
+
     /// Returns whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled
@@ -187,7 +187,7 @@ impl Auth {
         keeps(authpb::permission::Type::Readwrite as i32) && !keeps(granted.perm_type)
     }
 
-    fn has_role(&self, user: &str, role: &str) -> bool {
+    pub(crate) fn has_role(&self, user: &str, role: &str) -> bool {
         self.user(user).is_some_and(|user| user.roles.iter().any(|r| r == role))
     }
 
@@ -195,8 +195,13 @@ impl Auth {
     pub(crate) fn load(backend: &Backend) -> Result<Auth, Error> {
         let number = |v: Bytes| v.as_ref().try_into().ok().map(u64::from_be_bytes);
         let mut auth = Auth {
-            enabled: backend.get(schema::AUTH, ENABLED)?.is_some_and(|v| v.as_ref() == [1]),
-            revision: backend.get(schema::AUTH, REVISION)?.and_then(number).unwrap_or(0),
+            enabled: backend
+                .get(schema::AUTH, schema::AUTH_ENABLED)?
+                .is_some_and(|v| v.as_ref() == [1]),
+            revision: backend
+                .get(schema::AUTH, schema::AUTH_REVISION)?
+                .and_then(number)
+                .unwrap_or(0),
             ..Auth::default()
         };
 
@@ -207,16 +212,18 @@ impl Auth {
         auth.range_perms = Arc::new(range_perms.collect());
         let password_revisions = auth.users.keys().map(|name| (name.clone(), auth.revision));
         auth.password_revisions = Arc::new(password_revisions.collect());
-        auth.contents_hash = auth.hash_contents();
-        auth.memory_bytes = auth.estimate_memory();
+        auth.set_revision(auth.revision);
         Ok(auth)
     }
 
-    /// Returns a hash of the roles with their permissions, and of the users with their roles.
-    pub(crate) fn contents_hash(&self) -> u32 {
-        self.contents_hash
+    /// Sets the auth revision, and recomputes what derives from the users and roles.
+    pub(crate) fn set_revision(&mut self, revision: u64) {
+        self.revision = revision;
+        self.contents_hash = self.hash_contents();
+        self.memory_bytes = self.estimate_memory();
     }
 
+    /// Returns a hash of the roles with their permissions, and of the users with their roles.
     /// Passwords are left out, because each member of etcd 3.4 and earlier chose its own salt.
     fn hash_contents(&self) -> u32 {
         let add = |hash, field: &[u8]| {
@@ -271,8 +278,7 @@ fn load<T: api::wire::Message>(
     for (_, value) in backend.pairs(bucket)? {
         // Decode from a slice so that the fields are copied and do not keep the backend page in
         // memory.
-        let item: T = api::wire::decode_stored(&value[..])
-            .map_err(|e| crate::store::decode_error(bucket, &e))?;
+        let item: T = api::wire::decode_stored(&value[..]).map_err(|e| decode_error(bucket, &e))?;
         let name = String::from_utf8(name(&item).to_vec()).map_err(|e| {
             Error::Fatal(format!(
                 "the user or role \"{}\" has a name that is not UTF-8; while etcd 3.6 or older still \
@@ -287,7 +293,25 @@ fn load<T: api::wire::Message>(
 
 /// Returns whether the user has the root role. Uses binary search, because a user's roles are
 /// sorted.
-fn has_root_role(user: &authpb::User) -> bool {
+pub(crate) fn has_root_role(user: &authpb::User) -> bool {
     let at = user.roles.partition_point(|role| role.as_str() < ROOT_ROLE);
     user.roles.get(at).is_some_and(|role| role == ROOT_ROLE)
+}
+
+/// Returns whether the request requires the root role. Other requests are checked by their
+/// handlers, if at all.
+pub(crate) fn needs_admin(r: &pb::InternalRaftRequest) -> bool {
+    r.auth_enable.is_some()
+        || r.auth_disable.is_some()
+        || r.auth_user_add.is_some()
+        || r.auth_user_delete.is_some()
+        || r.auth_user_change_password.is_some()
+        || r.auth_user_grant_role.is_some()
+        || r.auth_user_revoke_role.is_some()
+        || r.auth_role_add.is_some()
+        || r.auth_role_grant_permission.is_some()
+        || r.auth_role_revoke_permission.is_some()
+        || r.auth_role_delete.is_some()
+        || r.auth_user_list.is_some()
+        || r.auth_role_list.is_some()
 }

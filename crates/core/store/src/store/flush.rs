@@ -1,15 +1,13 @@
 //! Freezes the applied changes, and writes them to the backend in one commit.
 
+use super::compaction::{Sweep, SweepLimit, SweepResult};
 use super::{SharedCheckpointer, Store};
-use crate::applied::Applied;
-use crate::backend::{Backend, Layer};
-use crate::capture::Point;
-use crate::checkpoint::Changes;
-use crate::compaction::{Sweep, SweepLimit, SweepResult};
+use crate::backend::capture::Point;
+use crate::backend::checkpoint::Changes;
+use crate::backend::{Backend, Derived, Layer, RecordInfo, RecordTable, schema};
+use crate::error::Error;
 use crate::index::Rev;
-use crate::records::{RecordInfo, RecordTable};
-use crate::restore::Derived;
-use crate::{Error, schema};
+use crate::state::Applied;
 use api::{LogIndex, Term};
 use bolt::{Db, Fill, WriteTx, YieldHook};
 use bytes::Bytes;

@@ -1,22 +1,19 @@
 //! Opens a backend, and restores the state in memory from it.
 
-use super::{
-    FileSize, Options, REVISION_MAX, SharedCheckpointer, Store, bolt_options, decode_error,
+use super::{FileSize, Options, REVISION_MAX, SharedCheckpointer, Store, bolt_options};
+use crate::auth::Auth;
+use crate::backend::capture::{PendingDeltas, Point};
+use crate::backend::checkpoint::{self, Checkpointer};
+use crate::backend::{
+    Backend, Derived, Downgrade, Member, RecordTable, Restore, revision_of, schema,
 };
-use crate::applied::Applied;
-use crate::backend::{Backend, revision_of};
-use crate::capture::{PendingDeltas, Point};
-use crate::checkpoint::{self, Checkpointer};
-use crate::counts::Counts;
 use crate::digest::SetHash;
+use crate::error::{Error, decode_error};
 use crate::index::{KeyIndex, Rev};
-use crate::members::{Downgrade, Member};
-use crate::memory::MemoryCounts;
-use crate::records::RecordTable;
-use crate::restore::{Derived, Restore};
+use crate::prepare::EntryValues;
+use crate::state::{Applied, Lease, MemoryCounts};
 use crate::tree::Tree;
-use crate::values::EntryValues;
-use crate::{Error, schema};
+use crate::usage::Counts;
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::{Identity, LeaseId, LogIndex, MemberId, Revision, Term};
 use bolt::Db;
@@ -111,7 +108,7 @@ impl Store {
             keys: KeyIndex::default(),
             backend,
             leases: Tree::default(),
-            auth: crate::auth::Auth::default(),
+            auth: Auth::default(),
             alarms: Arc::default(),
             members: Arc::default(),
             removed: Arc::default(),
@@ -159,8 +156,7 @@ impl Store {
 
         store.restore_metadata()?;
         store.restore_keys(restore?)?;
-        store.restore_digest();
-        store.restore_data_digest();
+        store.restore_digests();
         store.state.flushed = store.state.point();
         Ok(store)
     }
@@ -222,11 +218,7 @@ impl Store {
             // The minimum TTL depends on the current election timeout, which may be longer than
             // when the lease was granted.
             let ttl = lease.ttl.max(self.options.min_lease_ttl);
-            let kept = crate::applied::Lease {
-                ttl,
-                remaining_ttl: lease.remaining_ttl,
-                keys: Tree::default(),
-            };
+            let kept = Lease { ttl, remaining_ttl: lease.remaining_ttl, keys: Tree::default() };
             self.state.leases.insert(&LeaseId(lease.id), kept);
         }
 
@@ -315,6 +307,15 @@ impl Store {
         }
 
         self.state.compact_revision = compacted;
+        Ok(())
+    }
+
+    /// Loads users and roles from the backend, and initializes the auth revision of a new store.
+    fn restore_auth(&mut self) -> Result<(), Error> {
+        self.state.auth = Auth::load(&self.state.backend)?;
+        if self.state.auth.revision == 0 {
+            self.save_auth_revision(Auth::FIRST_REVISION);
+        }
         Ok(())
     }
 }

@@ -1,11 +1,11 @@
 //! The watch hub's state machine: handles watch requests and delivers events.
 
 use super::burst::{Burst, Events};
-use super::history::{HistoryJob, HistoryResult};
+use super::catch_up::{HistoryJob, HistoryResult};
 use super::index::Index;
-use super::stream::{Stream, WatchFilter, Watcher};
+use super::stream::{Stream, StreamId, WatchFilter, Watcher, WatcherId};
 use super::unsynced::Unsynced;
-use crate::Change;
+use crate::state::Change;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::LaggingWatcher;
 use api::{ClusterId, MemberId, Revision, Term};
@@ -13,13 +13,6 @@ use bytes::Bytes;
 use pb::watch_request::RequestUnion;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// Identifier of a watch stream, assigned by the runtime.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct StreamId(pub u64);
-
-/// Identifies a watcher by its stream and its watch ID within that stream.
-pub(super) type WatcherId = (StreamId, i64);
 
 /// Configuration and initial state of the watch hub.
 #[derive(Clone, Copy, Debug)]

@@ -5,8 +5,8 @@
 //! with. A hash map is avoided because clients choose the keys, and a deterministic hasher is open
 //! to collision attacks.
 
-use super::hub::WatcherId;
 use super::intervals::{End, Intervals};
+use super::stream::WatcherId;
 use bytes::Bytes;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -26,7 +26,8 @@
 //!   notifications and compaction notices wait for free space.
 
 mod burst;
-mod history;
+mod catch_up;
+mod event_scan;
 mod hub;
 mod index;
 mod intervals;
@@ -41,9 +42,11 @@ mod tests;
 mod world;
 
 pub use burst::{Burst, Events};
-pub use history::{HistoryJob, HistoryResult};
-pub use hub::{Config, Counts, Effect, Hub, Input, StreamId};
+pub use catch_up::{HistoryJob, HistoryResult};
+pub use event_scan::{EventVisitor, History};
+pub use hub::{Config, Counts, Effect, Hub, Input};
 pub use prev_values::PrevValues;
+pub use stream::StreamId;
 
 /// Capacity of a watch stream's outbox (its queue of unread responses), in bytes of events. A full
 /// outbox gets no more events until the client reads some. The last response added can exceed the

@@ -1,9 +1,10 @@
 //! The events of one history read, from which the hub selects those of each watcher.
 
 use super::stream::WatchFilter;
-use crate::{Event, YieldHook};
+use crate::state::Event;
 use api::Revision;
 use api::pb::mvccpb;
+use bolt::YieldHook;
 
 /// Events in revision order, with an index by key. A selection costs time in proportion to the
 /// events in the watcher's range, because hundreds of watchers with small ranges share a read.

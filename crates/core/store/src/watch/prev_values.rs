@@ -6,7 +6,9 @@
 
 use super::Hub;
 use crate::backend::{InlineError, InlineReader, RecordReader};
-use crate::{Applied, Change, Error, Event, Prev, StoredValue};
+use crate::error::Error;
+use crate::index::StoredValue;
+use crate::state::{Applied, Change, Event, Prev};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

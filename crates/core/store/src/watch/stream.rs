@@ -1,13 +1,19 @@
 //! Per-stream watch state: watchers, outbox accounting and the progress notification timer.
 
 use super::OUTBOX_BYTES;
-use crate::{Event, Prev};
+use crate::state::{Event, Prev};
 use api::Revision;
-use api::pb::etcdserverpb as pb;
-use api::pb::mvccpb;
+use api::pb::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Identifier of a watch stream, assigned by the runtime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StreamId(pub u64);
+
+/// Identifies a watcher by its stream and its watch ID within that stream.
+pub(super) type WatcherId = (StreamId, i64);
 
 /// The options and delivery state of one watcher.
 #[derive(Debug)]

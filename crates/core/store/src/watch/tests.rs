@@ -1,7 +1,7 @@
 //! Unit tests for the watch hub, and a randomized comparison with a simple model.
 
 use super::*;
-use crate::{Change, Event, History, Prev};
+use crate::{Change, Error, Event, EventVisitor, History, Prev};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use api::{ClusterId, MemberId, Revision, Term};
@@ -42,8 +42,8 @@ pub(super) fn scan(
     changes: &[Change],
     from: i64,
     to: i64,
-    visit: crate::EventVisitor<'_>,
-) -> Result<i64, crate::Error> {
+    visit: EventVisitor<'_>,
+) -> Result<i64, Error> {
     let found: Vec<_> =
         changes.iter().filter(|c| (from..=to).contains(&c.revision.0)).take(7).collect();
     found.iter().flat_map(|c| c.events.iter().cloned()).try_for_each(visit)?;
@@ -63,15 +63,11 @@ impl History for FakeHistory {
         to: Revision,
         _: usize,
         _: usize,
-        visit: crate::EventVisitor<'_>,
-    ) -> Result<Revision, crate::Error> {
+        visit: EventVisitor<'_>,
+    ) -> Result<Revision, Error> {
         scan(&self.changes, from.0, to.0, visit).map(Revision)
     }
-    fn value_at(
-        &self,
-        _key: &[u8],
-        _revision: Revision,
-    ) -> Result<Option<Arc<KeyValue>>, crate::Error> {
+    fn value_at(&self, _key: &[u8], _revision: Revision) -> Result<Option<Arc<KeyValue>>, Error> {
         self.looked_up.fetch_add(1, Ordering::Relaxed);
         Ok(None)
     }

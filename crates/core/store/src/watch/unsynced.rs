@@ -12,7 +12,7 @@
 //! and is not in `full`. A stream's `by_age` and `by_next` contain the same watchers and are never
 //! empty. A selection visits at most as many streams as one read serves watchers.
 
-use super::hub::WatcherId;
+use super::stream::WatcherId;
 use super::{REVISIONS_PER_READ, StreamId, WATCHERS_PER_READ};
 use api::Revision;
 use std::cmp::Reverse;

@@ -5,9 +5,11 @@
 
 use super::tests::OUTBOX_MAX;
 use super::*;
-use crate::{Change, Event, History, Prev};
-use api::pb::etcdserverpb as pb;
-use api::pb::mvccpb::{self, KeyValue};
+use crate::error::Error;
+use crate::state::{Change, Event, Prev};
+use crate::watch::{EventVisitor, History};
+use api::pb::mvccpb::KeyValue;
+use api::pb::{etcdserverpb as pb, mvccpb};
 use api::{ClusterId, MemberId, Revision, Term};
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
@@ -98,17 +100,13 @@ impl History for ModelHistory {
         to: Revision,
         _: usize,
         _: usize,
-        visit: crate::EventVisitor<'_>,
-    ) -> Result<Revision, crate::Error> {
+        visit: EventVisitor<'_>,
+    ) -> Result<Revision, Error> {
         let stored: Vec<_> = self.changes.iter().map(|c| without_prev(c, true)).collect();
         super::tests::scan(&stored, from.0, to.0, visit).map(Revision)
     }
 
-    fn value_at(
-        &self,
-        key: &[u8],
-        revision: Revision,
-    ) -> Result<Option<Arc<KeyValue>>, crate::Error> {
+    fn value_at(&self, key: &[u8], revision: Revision) -> Result<Option<Arc<KeyValue>>, Error> {
         let changes = self
             .changes
             .iter()
