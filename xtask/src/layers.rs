@@ -6,7 +6,7 @@ const LAYERS: &[(&str, &str, &str)] = &[
     (
         "crates/server/src/runtime/",
         "runtime::",
-        "process observation state reads watches peers maintenance clients engine startup",
+        "process observation access state reads watches peers maintenance clients engine startup",
     ),
     (
         "crates/core/store/src/",

@@ -158,7 +158,7 @@ fn scenario() {
             writing = true;
         }
 
-        published.store(world.publish().0);
+        published.publish(world.publish().0);
         thread::yield_now();
     }
 

@@ -9,6 +9,7 @@
 //!    └────────┴──────────────────────────────────┘
 //! ```
 
+mod access;
 mod clients;
 mod engine;
 mod maintenance;
@@ -23,8 +24,8 @@ mod watches;
 /// Parsers of untrusted input, exposed for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
+    pub use super::access::auth::decoders::*;
     pub use super::startup::join::decoders::*;
-    pub use super::state::auth::decoders::*;
 }
 pub use clients::net;
 pub(crate) use process::lifecycle::Phase;

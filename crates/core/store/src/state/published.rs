@@ -23,7 +23,7 @@ impl Published {
     }
 
     /// Publishes a new state. The previous one stays alive as long as a reader holds it.
-    pub fn store(&self, applied: Arc<Applied>) {
+    pub fn publish(&self, applied: Arc<Applied>) {
         self.0.store(applied);
     }
 
@@ -47,7 +47,7 @@ impl Published {
     }
 
     /// Publishes a new state. The previous one stays alive as long as a reader holds it.
-    pub fn store(&self, applied: Arc<Applied>) {
+    pub fn publish(&self, applied: Arc<Applied>) {
         let before = std::mem::replace(
             &mut *self.0.lock().expect("published state mutex poisoned"),
             applied,

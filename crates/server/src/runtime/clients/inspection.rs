@@ -6,10 +6,10 @@
 use super::handler::Handler;
 use super::relocation::Addresses;
 use crate::config::Config;
+use crate::runtime::access::security;
 use crate::runtime::clients::shared::Shared;
 use crate::runtime::peers::forward;
 use crate::runtime::state::responder::Responder;
-use crate::runtime::state::security;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{
     ClientReport, Inspection, InspectionDetails, PeerLink, PeerProcess, Relocation, SettingWarning,

@@ -3,11 +3,11 @@
 use super::handler::Handler;
 use crate::config::{Config, Url};
 use crate::listen::{self, BACKLOG};
+use crate::runtime::access::security::Credentials;
 use crate::runtime::process::lifecycle::{Host, Lifecycle, Phase};
 use crate::runtime::process::parallelism::Parallelism;
 use crate::runtime::reads::reply_batcher::{self, Deliveries};
 use crate::runtime::state::responder::WorkerId;
-use crate::runtime::state::security::Credentials;
 use grpc::{CallTracer, Diagnostics, Limits, Listener, Protocols, Security};
 use member::Fatal;
 use oxetcd_http::HttpConfig;

@@ -1,6 +1,8 @@
 //! The handles of the request handlers, which reach every part of a member, and of the core, which
 //! publishes to them. Components in the layers below receive only those that they use.
 
+use crate::runtime::access::auth::Auth;
+use crate::runtime::access::security::Credentials;
 use crate::runtime::observation::journal::Journal;
 use crate::runtime::observation::member_metrics::CoreStatus;
 use crate::runtime::process::lifecycle::Lifecycle;
@@ -8,12 +10,10 @@ use crate::runtime::process::memory::Memory;
 use crate::runtime::process::pending_io::PendingIo;
 use crate::runtime::process::scheduler::Scheduler;
 use crate::runtime::state::applied::AppliedState;
-use crate::runtime::state::auth::Auth;
 use crate::runtime::state::db_snapshot::DbSnapshots;
 use crate::runtime::state::limits::Limits;
 use crate::runtime::state::members::DialedMembers;
 use crate::runtime::state::request_tracker::Tracking;
-use crate::runtime::state::security::Credentials;
 use crate::runtime::state::status::Status;
 use parking_lot::Mutex;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
 //! What the backup needs of the member's other components.
 
+use crate::runtime::access::security::Credentials;
 use crate::runtime::observation::journal::Journal;
 use crate::runtime::process::lifecycle::Lifecycle;
 use crate::runtime::process::memory::Memory;
@@ -7,7 +8,6 @@ use crate::runtime::process::scheduler::Scheduler;
 use crate::runtime::state::applied::AppliedState;
 use crate::runtime::state::limits::Limits;
 use crate::runtime::state::members::DialedMembers;
-use crate::runtime::state::security::Credentials;
 use crate::runtime::state::status::Status;
 use parking_lot::Mutex;
 use std::sync::Arc;

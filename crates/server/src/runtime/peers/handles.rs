@@ -1,10 +1,10 @@
 //! What the peer transport needs of the member's other components.
 
 use super::incoming::SaveProgress;
+use crate::runtime::access::auth::Auth;
 use crate::runtime::process::lifecycle::Lifecycle;
 use crate::runtime::process::scheduler::Scheduler;
 use crate::runtime::state::applied::AppliedState;
-use crate::runtime::state::auth::Auth;
 use crate::runtime::state::db_snapshot::DbSnapshots;
 use crate::runtime::state::limits::Limits;
 use crate::runtime::state::members::DialedMembers;

@@ -20,6 +20,14 @@ pub struct AppliedState {
     auth_changed: watch::Sender<()>,
 }
 
+impl Deref for AppliedState {
+    type Target = Published;
+
+    fn deref(&self) -> &Published {
+        &self.state
+    }
+}
+
 impl AppliedState {
     pub fn new(applied: Arc<Applied>, quota_bytes: i64, clock: Clock) -> AppliedState {
         AppliedState {
@@ -29,16 +37,6 @@ impl AppliedState {
             clock,
             auth_changed: watch::Sender::new(()),
         }
-    }
-
-    /// Borrows the latest state for a short read.
-    pub fn load(&self) -> impl Deref<Target = Arc<Applied>> + use<> {
-        self.state.load()
-    }
-
-    /// Returns the latest state for a read that may take long.
-    pub fn load_full(&self) -> Arc<Applied> {
-        self.state.load_full()
     }
 
     /// Returns the cluster and storage versions that `GET /version` reports.
@@ -68,7 +66,8 @@ impl AppliedState {
         pins.register(self.clock.now_ms(), pin, read, &self.state.load());
     }
 
-    /// Makes `applied` the state that all threads read.
+    /// Makes `applied` the state that all threads read. Unlike [`Published::publish`], which this
+    /// method hides, it also serves the pins and notifies the receivers.
     pub fn publish(&self, applied: Arc<Applied>) {
         let version = |applied: &Applied| (applied.auth().is_enabled(), applied.auth().revision());
         let auth_changed = version(&self.state.load()) != version(&applied);
@@ -77,7 +76,7 @@ impl AppliedState {
 
         let mut pins = self.pins.lock();
         pins.before_publish(self.clock.now_ms(), &self.state.load(), &applied);
-        self.state.store(applied);
+        self.state.publish(applied);
         let expired_pins = pins.take_expired();
         drop(pins);
 

@@ -1,14 +1,11 @@
 //! The state that the engine publishes, and the types by which other threads reach it.
 
 pub mod applied;
-pub mod auth;
 pub mod db_snapshot;
 pub mod inbox;
 pub mod limits;
 pub mod members;
 pub mod request_tracker;
 pub mod responder;
-pub mod security;
 pub mod status;
-pub mod tenant_limits;
 pub mod wal_queue;

@@ -2,7 +2,7 @@
 //! Without either, no tracker is created.
 
 use super::applied::AppliedState;
-use super::tenant_limits::TenantLimits;
+use crate::runtime::access::tenant_limits::TenantLimits;
 use crate::runtime::observation::audit::AuditLog;
 use api::pb::etcdserverpb as pb;
 use grpc::Caller;

@@ -1,6 +1,6 @@
 //! The member's role and health. The core thread writes them, and all threads read them.
 
-use super::auth;
+use crate::runtime::access::auth;
 use crate::runtime::process::watchdog::Watchdog;
 use api::MemberId;
 use member::{Member, Stall, Wait};

@@ -8,13 +8,13 @@ mod tracking;
 mod usage;
 
 use crate::config::Url;
+use crate::runtime::access::auth::{self, AuthOutcome};
 use crate::runtime::clients::inspection::Inspector;
 use crate::runtime::clients::shared::Shared;
 use crate::runtime::observation::member_metrics;
 use crate::runtime::reads::readers::{Readers, queue_full};
 use crate::runtime::reads::reply_batcher::{self};
 use crate::runtime::reads::streams;
-use crate::runtime::state::auth::{self, AuthOutcome};
 use crate::runtime::state::inbox::Inbox;
 use crate::runtime::state::responder::{Responder, WorkerId};
 use crate::runtime::state::wal_queue::WalQueue;

@@ -1,6 +1,5 @@
 //! Shares the [`Limiter`] between threads, and reloads `--limits-file`.
 
-use super::applied::AppliedState;
 use crate::config::Config;
 use crate::config::limits::{self as file, Error};
 use crate::runtime::process::clock::Clock;
@@ -19,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use store::{Applied, YieldHook};
+use store::{Applied, Published, YieldHook};
 
 /// Time between two reads of the file. A change takes effect once two reads agree, so that a file
 /// that is being written is not mistaken for a shorter one.
@@ -106,7 +105,7 @@ impl TenantLimits {
     /// The request is over an enforced limit.
     pub fn admit(
         &self,
-        state: &AppliedState,
+        state: &Published,
         requester: Requester<'_>,
         inspect: impl Fn(&Rules, &Applied) -> Option<Demand>,
     ) -> Result<Option<Permit>, Refusal> {
@@ -135,13 +134,13 @@ impl TenantLimits {
     }
 
     /// Frees what `permit` holds.
-    pub fn release(&self, state: &AppliedState, permit: Permit) {
+    pub fn release(&self, state: &Published, permit: Permit) {
         let mut limiter = self.limiter.lock();
         limiter.release(permit, &state.load());
     }
 
     /// Returns the response to `Usage.Limits` without its header. It scans the key index.
-    pub fn report(&self, state: &AppliedState, yield_hook: YieldHook<'_>) -> LimitsResponse {
+    pub fn report(&self, state: &Published, yield_hook: YieldHook<'_>) -> LimitsResponse {
         let survey = self.limiter.lock().survey(self.clock.now_ms());
         let applied = state.load_full();
         let usages = survey.report(&applied, yield_hook);
@@ -190,7 +189,7 @@ impl TenantLimits {
     }
 
     /// Reloads the file and measures the use of the limits until the member stops.
-    pub fn run(&self, state: &AppliedState, scheduler: &Scheduler, lifecycle: &Lifecycle) {
+    pub fn run(&self, state: &Published, scheduler: &Scheduler, lifecycle: &Lifecycle) {
         let mut last_read = None;
         let mut last_loaded = None;
         let mut next_measurement = Instant::now();
@@ -232,7 +231,7 @@ impl TenantLimits {
         *self.file_error.lock() = error;
     }
 
-    fn measure(&self, state: &AppliedState, scheduler: &Scheduler) {
+    fn measure(&self, state: &Published, scheduler: &Scheduler) {
         let report = self.report(state, &|bytes| scheduler.step(bytes));
 
         let mut highest_use = BTreeMap::new();
