@@ -1,13 +1,11 @@
 //! Applies committed changes of the cluster membership.
 
 use super::results::ConfChangeResult;
-use crate::backend::{ChangeContext, Member, schema};
+use crate::backend::{ChangeContext, Member};
 use crate::error::Error;
 use crate::store::Store;
 use api::MemberId;
 use api::raft::{ConfChange, ConfChangeKind, Entry};
-use bytes::Bytes;
-use std::sync::Arc;
 
 impl Store {
     /// Validates a conf change and applies it to the cluster membership.
@@ -99,40 +97,19 @@ impl Store {
 
     fn change_members(&mut self, change: &ConfChange, context: ChangeContext) {
         let id = change.node_id;
-        let hex = format!("{id:x}");
-        let members = Arc::make_mut(&mut self.state.members);
+        let known = || self.state.members.get(&id).cloned().expect("the change was checked");
 
-        match change.kind {
-            ConfChangeKind::RemoveNode => {
-                members.remove(&id);
-                Arc::make_mut(&mut self.state.removed).insert(id);
-                self.set(schema::MEMBERS, hex.as_bytes(), None);
-                self.set(
-                    schema::MEMBERS_REMOVED,
-                    hex.as_bytes(),
-                    Some(Bytes::from_static(b"removed")),
-                );
-                return;
-            }
-            ConfChangeKind::UpdateNode => {
-                if let Some(member) = members.get_mut(&id) {
-                    member.peer_urls = context.member.peer_urls;
-                }
-            }
+        let member = match change.kind {
+            ConfChangeKind::RemoveNode => return self.remove_member(id),
+            ConfChangeKind::UpdateNode => Member { peer_urls: context.member.peer_urls, ..known() },
             ConfChangeKind::AddNode if context.is_promote => {
-                if let Some(member) = members.get_mut(&id) {
-                    member.is_learner = false;
-                }
+                Member { is_learner: false, ..known() }
             }
-            ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode => {
-                let is_learner = change.kind == ConfChangeKind::AddLearnerNode;
-                members.insert(id, Member { id, is_learner, ..context.member });
-            }
-        }
+            ConfChangeKind::AddNode => Member { id, is_learner: false, ..context.member },
+            ConfChangeKind::AddLearnerNode => Member { id, is_learner: true, ..context.member },
+        };
 
-        if let Some(json) = self.state.members.get(&id).map(Member::json) {
-            self.set(schema::MEMBERS, hex.as_bytes(), Some(json.into()));
-        }
+        self.put_member(member);
         self.derive_conf_state();
     }
 

@@ -1,7 +1,7 @@
 //! Recognizes the entries that take microseconds to apply, because they need only the key index.
 
 use crate::prepare::decode_request;
-use crate::read::{compare_all, needs_record};
+use crate::read::predict;
 use crate::store::Store;
 use api::pb::etcdserverpb as pb;
 use api::raft::Entry;
@@ -42,18 +42,11 @@ impl Store {
     }
 
     fn is_quick_txn(&self, txn: &pb::TxnRequest) -> bool {
-        let is_indexed =
-            |compare: &pb::Compare| compare.range_end.is_empty() && !needs_record(compare);
-        if txn.compare.len() > OPS_MAX || !txn.compare.iter().all(is_indexed) {
+        if txn.compare.len() > OPS_MAX {
             return false;
         }
-
-        let state = &self.state;
-        let ops = match compare_all(&state.keys, &state.backend, &txn.compare, state.revision) {
-            Ok(true) => &txn.success,
-            Ok(false) => &txn.failure,
-            Err(_) => return false,
-        };
+        let Some(succeeds) = predict(&txn.compare, &self.state) else { return false };
+        let ops = if succeeds { &txn.success } else { &txn.failure };
 
         let is_blind = |op: &pb::RequestOp| match &op.request {
             Some(Op::RequestPut(put)) => is_blind_put(put),

@@ -2,7 +2,7 @@
 
 use super::results::{ApplyResult, Effect, Reply};
 use crate::auth::{AccessType, AuthInfo, needs_admin};
-use crate::backend::{Downgrade, Record, go_json, load_at, schema};
+use crate::backend::{Downgrade, Member, Record, go_json, load_at, schema};
 use crate::error::Error;
 use crate::index::{End, Replaced, Rev, Span, Spans};
 use crate::prepare::{EntryValues, PreparedValues, decode_request, validate};
@@ -693,13 +693,8 @@ impl Store {
     }
 
     fn set_attributes(&mut self, id: MemberId, name: String, client_urls: Vec<String>) {
-        let Some(member) = Arc::make_mut(&mut self.state.members).get_mut(&id) else { return };
-
-        member.name = name;
-        member.client_urls = Some(client_urls);
-
-        let json = member.json();
-        self.set(schema::MEMBERS, format!("{id:x}").as_bytes(), Some(json.into()));
+        let Some(member) = self.state.members.get(&id).cloned() else { return };
+        self.put_member(Member { name, client_urls: Some(client_urls), ..member });
     }
 }
 

@@ -9,7 +9,7 @@ use super::record_table::{RecordInfo, shift_crc};
 use super::schema;
 use super::schema::{parse_revision, put_key, revision_key};
 use crate::error::Error;
-use crate::index::{Item, Rev};
+use crate::index::Rev;
 use crate::tree::{Tree, Weighted};
 use api::Revision;
 use api::pb::mvccpb::KeyValue;
@@ -524,10 +524,6 @@ pub fn decode_key(bytes: &[u8]) -> Result<Vec<u8>, Error> {
 
 fn undecodable(error: prost::DecodeError) -> Error {
     Error::Fatal(format!("cannot decode a value in the key bucket: {error}"))
-}
-
-pub fn load<R: RecordReader>(records: &R, item: &Item) -> Result<KeyValue, R::Error> {
-    load_at(records, item.rev)
 }
 
 pub fn load_at<R: RecordReader>(records: &R, rev: Rev) -> Result<KeyValue, R::Error> {

@@ -12,7 +12,7 @@ pub mod schema;
 
 pub use layers::{
     Backend, CancelCheck, InlineError, InlineReader, Layer, Record, RecordReader, Revisions,
-    ThrottledReader, decode_key, decode_kv, load, load_at, missing_revision, revision_of,
+    ThrottledReader, decode_key, decode_kv, load_at, missing_revision, revision_of,
 };
 pub use members::{
     ChangeContext, ConfStateJson, Downgrade, Member, go_json, member_json, promotion_json,

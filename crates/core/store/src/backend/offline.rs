@@ -60,7 +60,8 @@ pub fn snapshot_metadata(view: &View) -> Result<SnapshotMetadata, bolt::Error> {
     Ok(SnapshotMetadata { conf_state, index: consistent_index(view)?, term })
 }
 
-fn meta_counter(view: &View, key: &[u8]) -> Result<u64, bolt::Error> {
+/// Returns a number in the `meta` bucket, or 0 if it is missing.
+pub(crate) fn meta_counter(view: &View, key: &[u8]) -> Result<u64, bolt::Error> {
     let stored = view.get(schema::META.as_bytes(), key)?;
     let bytes = stored.and_then(|bytes| bytes.as_ref().try_into().ok());
     Ok(bytes.map_or(0, u64::from_be_bytes))
@@ -91,13 +92,7 @@ pub fn members(view: &View) -> Result<Vec<pb::Member>, bolt::Error> {
         let (_, json) = pair?;
         let Ok(member) = serde_json::from_slice::<Member>(&json) else { continue };
 
-        all.push(pb::Member {
-            id: member.id.0,
-            name: member.name,
-            peer_ur_ls: member.peer_urls.unwrap_or_default(),
-            is_learner: member.is_learner,
-            ..pb::Member::default()
-        });
+        all.push(Member { client_urls: None, ..member }.to_pb());
     }
     Ok(all)
 }
@@ -244,7 +239,8 @@ pub fn read_changing_pages(disk: SharedDisk, path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-fn open_unlocked(disk: SharedDisk, path: &Path) -> Result<Db, bolt::Error> {
+/// Opens a database for reading, although a member may have it locked.
+pub(crate) fn open_unlocked(disk: SharedDisk, path: &Path) -> Result<Db, bolt::Error> {
     let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
     Db::open(disk, path, options)
 }

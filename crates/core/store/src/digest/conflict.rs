@@ -59,9 +59,8 @@ impl Applied {
         disk: SharedDisk,
         path: &Path,
     ) -> Result<Option<Conflict>, ConflictError> {
-        let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
         let remote_error = |e: bolt::Error| ConflictError::Remote(e.into());
-        let db = bolt::Db::open(disk, path, options).map_err(remote_error)?;
+        let db = offline::open_unlocked(disk, path).map_err(remote_error)?;
         let remote_compacted = offline::compact_revision(&db.view()).map_err(remote_error)?;
         let backend = Backend::new(db.view());
 

@@ -22,7 +22,8 @@ impl End {
         }
     }
 
-    fn is_after(&self, key: &[u8]) -> bool {
+    /// Returns whether `key` is before this end.
+    pub fn is_after(&self, key: &[u8]) -> bool {
         match self {
             End::Before(end) => key < end.as_ref(),
             End::Unbounded => true,

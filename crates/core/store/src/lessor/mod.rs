@@ -50,7 +50,7 @@ pub enum Renewal {
     NotPrimary,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct LeaseState {
     ttl: i64,
     /// Remaining TTL in seconds from the last applied lease checkpoint, or 0 if there is none.
@@ -67,7 +67,7 @@ struct LeaseState {
 }
 
 /// Tracks the expiration and checkpoint deadlines of all leases.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Lessor {
     checkpoint_ms: Option<u64>,
     leases: BTreeMap<LeaseId, LeaseState>,
@@ -97,14 +97,7 @@ impl Lessor {
     /// Creates an empty, non-primary lessor. Leases with more than `checkpoint_ms` remaining are
     /// checkpointed at that interval. `None` disables lease checkpoints.
     pub fn new(checkpoint_ms: Option<u64>) -> Lessor {
-        let leases = BTreeMap::new();
-        Lessor {
-            checkpoint_ms,
-            leases,
-            due: Wheel::default(),
-            checkpoints: Wheel::default(),
-            primary: false,
-        }
+        Lessor { checkpoint_ms, ..Lessor::default() }
     }
 
     /// Returns whether this is the leader's lessor, which expires leases.
@@ -116,16 +109,7 @@ impl Lessor {
     pub fn restore(&mut self, id: LeaseId, ttl: i64, remaining: i64) {
         self.revoke(id);
 
-        let lease = LeaseState {
-            ttl,
-            remaining,
-            checkpointing: false,
-            expires_ms: None,
-            is_extended: false,
-            due: None,
-            checkpoint: None,
-        };
-        self.leases.insert(id, lease);
+        self.leases.insert(id, LeaseState { ttl, remaining, ..LeaseState::default() });
     }
 
     /// Adds a newly granted lease with a TTL of `ttl` seconds.

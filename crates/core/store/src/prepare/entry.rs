@@ -2,9 +2,9 @@
 
 use super::prefetch::Prefetch;
 use super::values::PreparedValues;
-use crate::auth::needs_admin;
 use crate::backend::ChangeContext;
 use crate::error::Error;
+use crate::usage::Kind;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use api::version::Version;
@@ -93,24 +93,8 @@ pub fn check_entry(entry: &Entry) -> Result<CheckedEntry, InvalidEntry> {
 
 /// Returns whether the request has a field that `Store::dispatch` acts on.
 fn is_known(r: &pb::InternalRaftRequest) -> bool {
-    r.put.is_some()
-        || r.txn.is_some()
-        || r.range.is_some()
-        || r.delete_range.is_some()
-        || r.compaction.is_some()
-        || r.lease_grant.is_some()
-        || r.lease_revoke.is_some()
-        || r.lease_checkpoint.is_some()
-        || r.alarm.is_some()
-        || r.cluster_version_set.is_some()
-        || r.cluster_member_attr_set.is_some()
-        || r.downgrade_info_set.is_some()
-        || r.downgrade_version_test.is_some()
-        || r.authenticate.is_some()
-        || r.auth_status.is_some()
-        || r.auth_user_get.is_some()
-        || r.auth_role_get.is_some()
-        || needs_admin(r)
+    // Go etcd's metrics have no name for the last two.
+    Kind::of(r) != Kind::Unknown || r.downgrade_version_test.is_some() || r.auth_status.is_some()
 }
 
 fn check_conf_change(entry: &Entry) -> Result<(), String> {

@@ -1,12 +1,11 @@
 //! Evaluates the compares of a transaction.
 
-use crate::backend::{RecordReader, load};
+use crate::backend::{RecordReader, load_at};
 use crate::index::{KeyIndex, Span};
 use crate::state::Applied;
 use api::Revision;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
-use bytes::Bytes;
 
 /// Maximum number of compares whose result is predicted.
 const PREDICTED_COMPARES_MAX: usize = 16;
@@ -24,7 +23,8 @@ pub fn compare_all<R: RecordReader>(
         let mut has_keys = false;
         for (_, item) in keys.live(span, at) {
             has_keys = true;
-            let kv = if needs_record(c) { load(records, &item)? } else { item.without_value() };
+            let kv =
+                if needs_record(c) { load_at(records, item.rev)? } else { item.without_value() };
             if !compare_one(c, &kv) {
                 return Ok(false);
             }
@@ -51,34 +51,22 @@ pub fn needs_record(compare: &pb::Compare) -> bool {
 }
 
 fn compare_one(c: &pb::Compare, kv: &KeyValue) -> bool {
+    use pb::compare::CompareTarget::{Create, Lease, Mod, Value, Version};
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
-    let union = c.target_union.as_ref();
-    let ordering = match CompareTarget::try_from(c.target) {
-        Ok(CompareTarget::Value) => {
-            let operand = match union {
-                Some(TargetUnion::Value(v)) => v.clone(),
-                _ => Bytes::new(),
-            };
-            kv.value.cmp(&operand)
-        }
-        Ok(CompareTarget::Create) => {
-            let operand = if let Some(TargetUnion::CreateRevision(v)) = union { *v } else { 0 };
-            kv.create_revision.cmp(&operand)
-        }
-        Ok(CompareTarget::Mod) => {
-            let operand = if let Some(TargetUnion::ModRevision(v)) = union { *v } else { 0 };
-            kv.mod_revision.cmp(&operand)
-        }
-        Ok(CompareTarget::Version) => {
-            let operand = if let Some(TargetUnion::Version(v)) = union { *v } else { 0 };
-            kv.version.cmp(&operand)
-        }
-        Ok(CompareTarget::Lease) => {
-            let operand = if let Some(TargetUnion::Lease(v)) = union { *v } else { 0 };
-            kv.lease.cmp(&operand)
-        }
-        Err(_) => std::cmp::Ordering::Equal,
+    // An operand of another type than the target counts as zero or empty.
+    let ordering = match (CompareTarget::try_from(c.target), &c.target_union) {
+        (Ok(Value), Some(TargetUnion::Value(v))) => kv.value.cmp(v),
+        (Ok(Create), Some(TargetUnion::CreateRevision(v))) => kv.create_revision.cmp(v),
+        (Ok(Mod), Some(TargetUnion::ModRevision(v))) => kv.mod_revision.cmp(v),
+        (Ok(Version), Some(TargetUnion::Version(v))) => kv.version.cmp(v),
+        (Ok(Lease), Some(TargetUnion::Lease(v))) => kv.lease.cmp(v),
+        (Ok(Value), _) => kv.value.len().cmp(&0),
+        (Ok(Create), _) => kv.create_revision.cmp(&0),
+        (Ok(Mod), _) => kv.mod_revision.cmp(&0),
+        (Ok(Version), _) => kv.version.cmp(&0),
+        (Ok(Lease), _) => kv.lease.cmp(&0),
+        (Err(_), _) => std::cmp::Ordering::Equal,
     };
 
     match CompareResult::try_from(c.result) {

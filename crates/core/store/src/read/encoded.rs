@@ -88,7 +88,7 @@ fn envelope(response: &pb::RangeResponse) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// Returns the encoded size of a field with a small number and `len` bytes of contents.
-fn field_bytes(len: usize) -> usize {
+pub fn field_bytes(len: usize) -> usize {
     1 + prost::length_delimiter_len(len) + len
 }
 

@@ -13,7 +13,7 @@ mod response_limit;
 
 pub use compare::{compare_all, needs_record, predict};
 pub use cost::{Cost, Estimator};
-pub use encoded::{EncodedRange, RangeCursor, RangeOutput};
+pub use encoded::{EncodedRange, RangeCursor, RangeOutput, field_bytes};
 pub use pins::{StatePin, StatePins};
 pub use range::{check_txn_range, limit, range};
 pub use range_stream::RangeStream;

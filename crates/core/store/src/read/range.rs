@@ -1,7 +1,7 @@
 //! Executes a Range request: selects its keys in the index, sorts them, and loads their records.
 
 use super::response_limit::ResponseSize;
-use crate::backend::{RecordReader, load};
+use crate::backend::{RecordReader, load_at};
 use crate::error::Error;
 use crate::index::{Item, KeyHistory, KeyIndex, Rev, Span};
 use crate::state::Applied;
@@ -53,7 +53,7 @@ fn in_revision_order<R: RecordReader>(records: &R, found: &Found<'_>) -> Vec<(Re
 
 fn load_all<R: RecordReader>(records: &R, found: Found<'_>) -> Result<Vec<KeyValue>, R::Error> {
     if let [(_, item)] = &found[..] {
-        return Ok(vec![load(records, item)?]);
+        return Ok(vec![load_at(records, item.rev)?]);
     }
 
     let mut step = step_counter(records);
@@ -123,7 +123,7 @@ pub(crate) fn metadata<R: RecordReader>(
     history: &KeyHistory,
 ) -> Result<KeyValue, R::Error> {
     let is_current = history.last.rev == item.rev;
-    let lease = if is_current { history.lease.0 } else { load(records, item)?.lease };
+    let lease = if is_current { history.lease.0 } else { load_at(records, item.rev)?.lease };
 
     Ok(KeyValue { lease, ..item.without_value() })
 }

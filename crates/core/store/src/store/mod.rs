@@ -194,9 +194,8 @@ impl Store {
                 continue;
             }
 
-            let key = format!("{:x}", member.id);
             tracing::warn!(
-                "member-id" = key,
+                "member-id" = format!("{:x}", member.id),
                 "was-learner" = member.is_learner,
                 votes,
                 learns,
@@ -206,22 +205,30 @@ impl Store {
             );
 
             if is_in_conf {
-                let member = Member { is_learner: learns, ..member };
-                self.set(schema::MEMBERS, key.as_bytes(), Some(member.json().into()));
-                Arc::make_mut(&mut self.state.members).insert(member.id, member);
+                self.put_member(Member { is_learner: learns, ..member });
             } else {
-                self.set(schema::MEMBERS, key.as_bytes(), None);
-                self.set(
-                    schema::MEMBERS_REMOVED,
-                    key.as_bytes(),
-                    Some(Bytes::from_static(b"removed")),
-                );
-                Arc::make_mut(&mut self.state.members).remove(&member.id);
-                Arc::make_mut(&mut self.state.removed).insert(member.id);
+                self.remove_member(member.id);
             }
         }
 
         self.derive_conf_state();
+    }
+
+    /// Adds or replaces a member.
+    pub(crate) fn put_member(&mut self, member: Member) {
+        let key = format!("{:x}", member.id);
+        self.set(schema::MEMBERS, key.as_bytes(), Some(member.json().into()));
+        Arc::make_mut(&mut self.state.members).insert(member.id, member);
+    }
+
+    /// Removes a member, and bars its ID from joining again.
+    pub(crate) fn remove_member(&mut self, id: MemberId) {
+        let key = format!("{id:x}");
+        self.set(schema::MEMBERS, key.as_bytes(), None);
+        self.set(schema::MEMBERS_REMOVED, key.as_bytes(), Some(Bytes::from_static(b"removed")));
+
+        Arc::make_mut(&mut self.state.members).remove(&id);
+        Arc::make_mut(&mut self.state.removed).insert(id);
     }
 
     /// Returns whether a member with this ID exists.

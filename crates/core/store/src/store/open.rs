@@ -5,7 +5,7 @@ use crate::auth::Auth;
 use crate::backend::capture::{PendingDeltas, Point};
 use crate::backend::checkpoint::{self, Checkpointer};
 use crate::backend::{
-    Backend, Derived, Downgrade, Member, RecordTable, Restore, revision_of, schema,
+    Backend, Derived, Downgrade, Member, RecordTable, Restore, offline, revision_of, schema,
 };
 use crate::digest::SetHash;
 use crate::error::{Error, decode_error};
@@ -164,15 +164,12 @@ impl Store {
     /// Restores everything but the keys from the backend.
     fn restore_metadata(&mut self) -> Result<(), Error> {
         let backend = self.state.backend.clone();
-        let number = |value: Option<Bytes>| {
-            let bytes = value.and_then(|value| value.as_ref().try_into().ok());
-            bytes.map_or(0, u64::from_be_bytes)
-        };
+
         let text = |value: Option<Bytes>| std::str::from_utf8(&value?).ok().map(Arc::from);
 
-        self.state.index = LogIndex(number(backend.get(schema::META, schema::CONSISTENT_INDEX)?));
+        self.state.index = offline::consistent_index(&backend.view)?;
         self.frozen_index = self.state.index;
-        self.state.term = Term(number(backend.get(schema::META, schema::TERM)?));
+        self.state.term = Term(offline::meta_counter(&backend.view, schema::TERM)?);
 
         self.state.is_rewound = backend.get(schema::META, schema::REWOUND)?.is_some();
         self.state.storage_version = text(backend.get(schema::META, schema::STORAGE_VERSION)?);

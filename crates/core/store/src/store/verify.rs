@@ -141,12 +141,7 @@ impl Applied {
             }
         }
 
-        let everything = Bytes::from_static(&[0]);
-        let histories = self.keys.all(Span { key: &everything, end: &everything });
-        let all: usize = histories.map(|(_, history)| history.revisions()).sum();
-        // That span starts at a zero byte, so it misses the empty key.
-        let empty: usize = self.keys.get(&[]).map_or(0, |history| history.revisions());
-        let indexed = all + empty;
+        let indexed: usize = self.keys.iter_from(&[]).map(|(_, history)| history.revisions()).sum();
         if indexed != found {
             return violation(format!(
                 "the index has {indexed} revisions, but the backend has only {found} of them"

@@ -1,5 +1,5 @@
-//! Counters of store activity since process start. They are used only for metrics and never affect
-//! behavior.
+//! The request types, and counters of store activity since process start. The counters are used
+//! only for metrics and never affect behavior.
 
 use api::Revision;
 use api::pb::etcdserverpb::InternalRaftRequest;
@@ -60,7 +60,7 @@ kinds! {
 pub const TTL_BOUNDS: usize = 24;
 
 /// Counters of the operations that the store has applied.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Counts {
     /// Number of applied entries per [`Kind`], as `[succeeded, failed]`.
     pub applied: [[u64; 2]; Kind::COUNT],
@@ -86,26 +86,6 @@ pub struct Counts {
     pub compactions: u64,
     /// Revision of the compaction that finished last; 0 if none has.
     pub last_compaction: Revision,
-}
-
-impl Default for Counts {
-    fn default() -> Counts {
-        Counts {
-            applied: [[0; 2]; Kind::COUNT],
-            puts: 0,
-            deletes: 0,
-            txns: 0,
-            ranges: 0,
-            put_bytes: 0,
-            leases_granted: 0,
-            leases_revoked: 0,
-            ttls: [0; TTL_BOUNDS + 1],
-            ttl_sum: 0,
-            compacted: 0,
-            compactions: 0,
-            last_compaction: Revision(0),
-        }
-    }
 }
 
 impl Counts {

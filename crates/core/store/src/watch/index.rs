@@ -5,8 +5,9 @@
 //! with. A hash map is avoided because clients choose the keys, and a deterministic hasher is open
 //! to collision attacks.
 
-use super::intervals::{End, Intervals};
+use super::intervals::Intervals;
 use super::stream::WatcherId;
+use crate::index::End;
 use bytes::Bytes;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,22 +20,18 @@ pub(super) struct Index {
     ranges: Intervals<WatcherId>,
 }
 
-fn interval_end(end: &Bytes) -> End {
-    if end.as_ref() == [0] { End::Unbounded } else { End::Before(end.clone()) }
-}
-
 impl Index {
     pub fn insert(&mut self, key: &Bytes, end: &Bytes, watcher: WatcherId) {
         if end.is_empty() {
             self.points.entry(key.clone()).or_default().insert(watcher);
         } else {
-            self.ranges.insert(key.clone(), interval_end(end), watcher);
+            self.ranges.insert(key.clone(), End::of(key, end), watcher);
         }
     }
 
     pub fn remove(&mut self, key: &Bytes, end: &Bytes, watcher: WatcherId) {
         if !end.is_empty() {
-            return self.ranges.remove(key, &interval_end(end), &watcher);
+            return self.ranges.remove(key, &End::of(key, end), &watcher);
         }
 
         if let Entry::Occupied(mut point) = self.points.entry(key.clone()) {

@@ -11,25 +11,10 @@
 //! The `interavl` 0.6 crate is not used because its overlap query ignores a subtree's maximum end,
 //! so a key after n intervals costs n visits.
 
+use crate::index::End;
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
-
-/// The exclusive end of an interval.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum End {
-    Before(Bytes),
-    Unbounded,
-}
-
-impl End {
-    fn is_after(&self, key: &[u8]) -> bool {
-        match self {
-            End::Before(end) => key < end.as_ref(),
-            End::Unbounded => true,
-        }
-    }
-}
 
 #[derive(Debug)]
 struct Node<T> {

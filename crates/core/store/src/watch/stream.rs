@@ -1,6 +1,8 @@
 //! Per-stream watch state: watchers, outbox accounting and the progress notification timer.
 
 use super::OUTBOX_BYTES;
+use crate::index::Span;
+use crate::read::field_bytes;
 use crate::state::{Event, Prev};
 use api::Revision;
 use api::pb::{etcdserverpb as pb, mvccpb};
@@ -46,11 +48,7 @@ pub(super) struct WatchFilter {
 
 impl WatchFilter {
     pub fn covers(&self, key: &[u8]) -> bool {
-        match self.end.as_ref() {
-            [] => key == self.key.as_ref(),
-            [0] => key >= self.key.as_ref(),
-            end => key >= self.key.as_ref() && key < end,
-        }
+        Span { key: &self.key, end: &self.end }.contains(key)
     }
 
     pub fn matches(&self, event: &Event) -> bool {
@@ -136,7 +134,7 @@ impl Watcher {
         let mut parts: Vec<pb::WatchResponse> = Vec::new();
         let mut part_bytes = 0;
         for event in events {
-            let event_bytes = field_len(event.encoded_len());
+            let event_bytes = field_bytes(event.encoded_len());
             match parts.last_mut() {
                 Some(part) if part_bytes + event_bytes < limit => part.events.push(event),
                 _ => {
@@ -154,12 +152,6 @@ impl Watcher {
     }
 }
 
-/// Returns the encoded size of an event field in a response: a one-byte tag, the length prefix and
-/// the event.
-fn field_len(event: usize) -> usize {
-    1 + prost::length_delimiter_len(event) + event
-}
-
 /// One entry in a stream's queue of unread responses. It accounts for a single response, or for a
 /// `Burst` of responses that carry the same events to several watchers.
 #[derive(Debug)]
@@ -171,7 +163,7 @@ struct OutboxSlot {
 }
 
 /// The state of one watch stream.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Stream {
     pub watchers: BTreeMap<i64, Watcher>,
     /// IDs of watchers that the server canceled because of a compaction. They stay reserved until
@@ -212,20 +204,8 @@ struct FollowUp {
 
 impl Stream {
     pub fn new(now_ms: u64, interval_ms: u64, outbox_max: usize) -> Stream {
-        Stream {
-            watchers: BTreeMap::new(),
-            compacted: BTreeSet::new(),
-            outbox: VecDeque::new(),
-            outbox_bytes: 0,
-            outbox_max,
-            reserved: 0,
-            next_id: 0,
-            tick_ms: now_ms.saturating_add(interval_ms),
-            interval_ms,
-            pending_progress: BTreeSet::new(),
-            follow_up: None,
-            awaits_progress: false,
-        }
+        let tick_ms = now_ms.saturating_add(interval_ms);
+        Stream { outbox_max, tick_ms, interval_ms, ..Stream::default() }
     }
 
     pub fn is_id_in_use(&self, id: i64) -> bool {
