@@ -9,10 +9,11 @@ use crate::backend::{Member, go_json};
 use crate::state::Applied;
 use api::LogIndex;
 use api::pb::{etcdserverpb as pb, membershippb};
-use bytes::{Buf, Bytes};
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use bytes::Bytes;
+use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use user_data::Request;
 
 #[derive(Deserialize)]
 struct Attributes {
@@ -22,36 +23,16 @@ struct Attributes {
     client_urls: Option<Vec<String>>,
 }
 
-/// Parses the ID, method, path and value of a v2 `Request` (fields 1 to 4).
-fn parse(mut data: &[u8]) -> Option<(u64, String, String, String)> {
-    let mut id = 0;
-    let mut texts = [String::new(), String::new(), String::new()];
-
-    while data.has_remaining() {
-        let (tag, wire) = decode_key(&mut data).ok()?;
-        match (tag, wire) {
-            (1, WireType::Varint) => id = decode_varint(&mut data).ok()?,
-            (2..=4, WireType::LengthDelimited) => {
-                let len = usize::try_from(decode_varint(&mut data).ok()?).ok()?;
-                if len > data.len() {
-                    return None;
-                }
-                texts[tag as usize - 2] = String::from_utf8_lossy(&data[..len]).into_owned();
-                data.advance(len);
-            }
-            _ => skip_field(wire, tag, &mut data, DecodeContext::default()).ok()?,
-        }
-    }
-
-    let [method, path, value] = texts;
-    let is_v2 = ["PUT", "POST", "DELETE", "QGET", "SYNC", "GET"].contains(&method.as_str());
-    is_v2.then_some((id, method, path, value))
-}
-
 /// Translates a v2 request to its v3 equivalent, as etcd 3.6 does. Requests on the v2 key space
 /// become no-ops. Returns `None` if the data is not a v2 request.
 pub(crate) fn translate(data: &Bytes) -> Option<pb::InternalRaftRequest> {
-    let (id, method, path, value) = parse(data)?;
+    let Request { id, method, path, value, .. } = Request::decode(data.clone()).ok()?;
+    if !["PUT", "POST", "DELETE", "QGET", "SYNC", "GET"].contains(&method.as_str()) {
+        return None;
+    }
+    let path = String::from_utf8_lossy(&path);
+    let value = String::from_utf8_lossy(&value).into_owned();
+
     let header = Some(pb::RequestHeader { id, ..Default::default() });
     let mut request = pb::InternalRaftRequest { header, ..Default::default() };
 
@@ -189,3 +170,22 @@ const STATS: [&str; 16] = [
     "expireCount",
     "watchers",
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_well_formed_v2_requests_are_translated() {
+        let version = Bytes::from_static(b"\x08\x07\x12\x03PUT\x1a\x0a/0/version\x22\x053.5.0");
+        // Go etcd also writes the fields that are zero, such as 5, 10 and 16.
+        let padded = [&version[..], b"\x28\x00\x50\x00\x80\x01\x00"].concat();
+
+        let request = translate(&padded.into()).unwrap();
+        assert_eq!(request.header.unwrap().id, 7);
+        assert_eq!(request.cluster_version_set.unwrap().ver, "3.5.0");
+
+        assert_eq!(translate(&version.slice(..version.len() - 1)), None);
+        assert_eq!(translate(&Bytes::from_static(b"\x08\x07\x12\x03ADD")), None);
+    }
+}

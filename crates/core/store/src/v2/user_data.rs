@@ -43,15 +43,17 @@ struct Node {
     children: Option<BTreeMap<String, Node>>,
 }
 
-/// The fields of 3.5's `etcdserverpb.Request` that decide whether a key exists.
+/// The fields of 3.5's `etcdserverpb.Request` that identify it, or decide whether a key exists.
 #[derive(prost::Message)]
-struct Request {
+pub(super) struct Request {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
     #[prost(string, tag = "2")]
-    method: String,
+    pub method: String,
     #[prost(bytes = "bytes", tag = "3")]
-    path: Bytes,
+    pub path: Bytes,
     #[prost(bytes = "bytes", tag = "4")]
-    value: Bytes,
+    pub value: Bytes,
     #[prost(bool, tag = "5")]
     dir: bool,
     #[prost(bytes = "bytes", tag = "6")]
