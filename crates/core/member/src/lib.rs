@@ -66,7 +66,7 @@ pub use integrity::{corruption, format, status};
 
 pub use lifecycle::boot::{self, BootConfig, Booted};
 pub use lifecycle::bootstrap::{InitialCluster, InitialMember, Joined};
-pub use lifecycle::decision;
+pub use lifecycle::decision::{self, BootError};
 pub use membership::{join, moves, v2};
 pub use recovery::{repair, restore};
 

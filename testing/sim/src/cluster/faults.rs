@@ -7,7 +7,7 @@ use super::world::{Event, Packet, World};
 use crate::files;
 use api::MemberId;
 use disk::Crash;
-use member::{Fatal, JobKind};
+use member::{BootError, Fatal, JobKind};
 use std::path::Path;
 
 /// With `Fault::BadDisk` enabled, only one member start in this many is fault-free. In the other
@@ -465,8 +465,8 @@ impl World {
                 self.report.corruptions_survived += u64::from(node.has_injected_corruption);
                 self.finish_startup(id, effects)
             }
-            Err(e) if node.disk.crashed() => {
-                self.log_event(|| format!("{id:x}: crashed during startup: {e}"));
+            Err(BootError { error, .. }) if node.disk.crashed() => {
+                self.log_event(|| format!("{id:x}: crashed during startup: {error}"));
                 self.report.crashes += 1;
 
                 let crash = self.random_crash_mode();
@@ -474,16 +474,16 @@ impl World {
                 self.queue.schedule(downtime, Event::Restart(id, crash));
                 Ok(())
             }
-            Err(e) if node.may_need_repair && member::repair::Repair::applies_to(&e) => {
-                self.repair(id, e)
+            Err(BootError { error, remedy: Some(remedy) }) if node.may_need_repair => {
+                self.repair(id, error, remedy)
             }
-            Err(e) if node.has_injected_corruption => {
-                self.log_event(|| format!("{id:x}: refused to start on corrupted data: {e}"));
+            Err(BootError { error, .. }) if node.has_injected_corruption => {
+                self.log_event(|| format!("{id:x}: refused to start on corrupted data: {error}"));
                 self.report.corruptions_detected += 1;
                 self.queue.schedule(1_000_000, Event::Replace(id));
                 Ok(())
             }
-            Err(e) => Err(format!("{id:x} failed to restart: {e}")),
+            Err(BootError { error, .. }) => Err(format!("{id:x} failed to restart: {error}")),
         }
     }
 

@@ -25,8 +25,9 @@ use disk::{SimDisk, SimOptions};
 use member::fair::{Class, Flow};
 use member::limits::{Limiter, Permit};
 use member::{
-    Action, ApplyJob, BootConfig, Config, Fatal, FlushJob, InitialCluster, InitialMember,
-    IoProgress, JobKind, Member, Output, PRIORITY_PAUSE_MS, Policy, Tuning, WalTask, WalWriter,
+    Action, ApplyJob, BootConfig, BootError, Config, Fatal, FlushJob, InitialCluster,
+    InitialMember, IoProgress, JobKind, Member, Output, PRIORITY_PAUSE_MS, Policy, Tuning, WalTask,
+    WalWriter,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -253,7 +254,7 @@ impl Node {
     ///
     /// # Errors
     /// Returns the member's startup error.
-    pub fn boot(&mut self, now_us: u64, rng: &mut Rng, plan: &Plan) -> Result<Effects, Fatal> {
+    pub fn boot(&mut self, now_us: u64, rng: &mut Rng, plan: &Plan) -> Result<Effects, BootError> {
         let mut config = self.boot_config(now_us, rng, plan);
         // As in Go etcd, request IDs derive from the start time. Keep start times unique, or IDs
         // would repeat.

@@ -6,6 +6,7 @@
 use super::node::{Input, Node, Responder};
 use super::world::{ANY_INCARNATION, Event, Packet, World};
 use api::{LogIndex, MemberId};
+use member::decision::Remedy;
 use member::repair::{Peers, Repair, RepairStep};
 use member::status::{MemberStatus, PeerStatus};
 use member::{Fatal, Layout};
@@ -133,7 +134,7 @@ impl World {
 
     /// Takes the next step for a member that cannot start because of `error`: requests a peer's
     /// database, or installs it.
-    pub(super) fn repair(&mut self, id: u64, error: Fatal) -> Result<(), String> {
+    pub(super) fn repair(&mut self, id: u64, error: Fatal, remedy: Remedy) -> Result<(), String> {
         let crash = self.random_crash_mode();
         self.queue.schedule(500_000, Event::Restart(id, crash));
 
@@ -141,7 +142,7 @@ impl World {
         if node.repair.is_none() {
             let boot = node.boot_config(self.queue.now_us(), &mut self.rng, &self.plan);
             let secret = u128::from(self.rng.next_u64()).to_le_bytes();
-            node.repair = Some(Repair::new(boot, error, 0, secret, true));
+            node.repair = Some(Repair::new(boot, error, remedy, 0, secret, true));
         }
 
         let download = node.download.take();

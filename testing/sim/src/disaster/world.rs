@@ -12,11 +12,12 @@ use api::pb::etcdserverpb as pb;
 use api::raft::Message;
 use api::{ClusterId, Identity, LogIndex, MemberId};
 use disk::{Crash, SimDisk};
+use member::decision::Remedy;
 use member::incoming::SnapshotReceiver;
 use member::join::{Affiliation, ClusterView, Joiner, PeerState, PeerStates, Step, has_started};
 use member::repair::{self, AcceptedOrder, Peers, Repair, RepairStep};
 use member::status::{DatabaseRequest, MemberStatus, PeerStatus};
-use member::{BootConfig, Fatal, InitialCluster, Input, Joined, Member, Output};
+use member::{BootConfig, BootError, Fatal, InitialCluster, Input, Joined, Member, Output};
 use std::collections::{BTreeMap, BTreeSet};
 use store::Applied;
 
@@ -311,11 +312,11 @@ impl World {
     ) -> Result<(), Failure> {
         match Member::boot(boot.clone()) {
             Ok(booted) => self.run_member(m, booted, remotes),
-            Err(error) if Repair::applies_to(&error) && Repair::is_requested(&boot) => {
-                self.begin_repair(m, boot, error);
+            Err(BootError { error, remedy: Some(remedy) }) if Repair::is_requested(&boot) => {
+                self.begin_repair(m, boot, error, remedy);
                 Ok(())
             }
-            Err(error) => Err(error.into()),
+            Err(failure) => Err(failure.error.into()),
         }
     }
 
@@ -474,10 +475,10 @@ impl World {
 
     // ---- Repairing ----
 
-    fn begin_repair(&mut self, m: usize, boot: BootConfig, error: Fatal) {
+    fn begin_repair(&mut self, m: usize, boot: BootConfig, error: Fatal, remedy: Remedy) {
         self.log(|| format!("m{m}: cannot start: {}", error.cause()));
         let secret = u128::from(self.rng.next_u64()).to_le_bytes();
-        let repair = Repair::new(boot, error, self.now_ms, secret, true);
+        let repair = Repair::new(boot, error, remedy, self.now_ms, secret, true);
         let repairing = Repairing { repair, peers: Peers::new(), next_round_ms: self.now_ms };
         self.machines[m].state = State::Repairing(Box::new(repairing));
     }

@@ -116,7 +116,7 @@ impl World {
 
     fn boot(&mut self) -> Result<(), String> {
         let boot = self.boot_config();
-        let (member, wal, _warnings) = Member::boot(boot).map_err(|e| e.to_string())?;
+        let (member, wal, _warnings) = Member::boot(boot).map_err(|e| e.error.to_string())?;
         member.verify(member::Verify { files: true, state: true }).map_err(|e| e.to_string())?;
 
         self.member = Some(member);

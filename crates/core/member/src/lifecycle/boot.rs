@@ -11,7 +11,7 @@ pub use super::inspection::{check_indexes, is_install_pending, newest_snapshot};
 
 use super::assembly::assemble;
 use super::bootstrap::{InitialCluster, Joined, create_new, retry_bootstrap};
-use super::decision::{Decision, Log, Refusal};
+use super::decision::{BootError, Decision, Log, Refusal};
 use super::inspection::{EtcdFiles, Inspection, inspect};
 use crate::consensus::install;
 use crate::membership::member_set;
@@ -133,11 +133,11 @@ impl<T> Member<T> {
     /// Opens or creates the member. Returns it with its WAL writer and warnings to log.
     ///
     /// # Errors
-    /// The flags or data files are invalid, or the disk failed. The message gives the remedy.
+    /// The flags or data files are invalid, or the disk failed. The message says what to do.
     ///
     /// # Panics
     /// `Config::release_entries` is 0.
-    pub fn boot(boot: BootConfig) -> Result<Booted<T>, Fatal> {
+    pub fn boot(boot: BootConfig) -> Result<Booted<T>, BootError> {
         let layout = boot.layout();
         repair::resume(&boot.disk, &layout)?;
 
@@ -147,7 +147,7 @@ impl<T> Member<T> {
             boot.initial()?;
         }
         let warnings = layout.prepare(&boot.disk)?;
-        let existing = wal_exists?;
+        let existing = wal_exists.map_err(Fatal::from)?;
 
         let moves = Moves::load(&boot.disk, &layout)?;
 
@@ -155,7 +155,7 @@ impl<T> Member<T> {
         let (opened, decision) = if existing {
             quarantine = load_quarantine(&boot, &layout)?;
             let (opened, decision) = open_existing(&boot, &quarantine)
-                .map_err(|error| explain_failure(&boot, quarantine.clone(), error))?;
+                .map_err(|failure| explain_failure(&boot, quarantine.clone(), failure))?;
             (opened, Some(decision))
         } else {
             (create_new(&boot, &layout)?, None)
@@ -211,13 +211,17 @@ impl<T> Member<T> {
 
 /// Returns the error for files that could not be opened. Autopilot must not repair those that an
 /// operator has put back.
-fn explain_failure(boot: &BootConfig, quarantine: Option<Restart>, error: Fatal) -> Fatal {
-    let Some(quarantine) = quarantine else { return error };
+fn explain_failure(
+    boot: &BootConfig,
+    quarantine: Option<Restart>,
+    failure: BootError,
+) -> BootError {
+    let Some(quarantine) = quarantine else { return failure };
     let is_forced = boot.force_new_cluster.is_some();
 
     match quarantine.cause {
-        RestartCause::Undone if !is_forced => quarantine.into_error(&boot.layout()),
-        _ => error,
+        RestartCause::Undone if !is_forced => quarantine.into_error(&boot.layout()).into(),
+        _ => failure,
     }
 }
 
@@ -266,7 +270,7 @@ pub fn identity(metadata: &Bytes) -> Result<Identity, Fatal> {
 fn open_existing(
     boot: &BootConfig,
     quarantine: &Option<Restart>,
-) -> Result<(Opened, Decision), Fatal> {
+) -> Result<(Opened, Decision), BootError> {
     let mut inspection = inspect(boot, quarantine.clone())?;
     let decision = accept(boot, &mut inspection)?;
     if decision != Decision::RebuildWal {
@@ -277,17 +281,17 @@ fn open_existing(
     let defect = rebuild_wal(boot, inspection)?;
     let mut rebuilt = inspect(boot, Restart::load(&boot.disk, &boot.layout())?)?;
     match accept(boot, &mut rebuilt)? {
-        Decision::RebuildWal => Err(Fatal::WalDamaged(defect)),
+        Decision::RebuildWal => Err(Fatal::WalDamaged(defect).into()),
         next => Ok((open(boot, rebuilt, next)?, decision)),
     }
 }
 
 /// Decides about the files. Unless it refuses them, brings the side files in line with them.
-fn accept(boot: &BootConfig, inspection: &mut Inspection) -> Result<Decision, Fatal> {
+fn accept(boot: &BootConfig, inspection: &mut Inspection) -> Result<Decision, BootError> {
     let decision = inspection.facts.decide();
     tracing::info!(facts = ?inspection.facts, %decision, "inspected the data directory");
-    if let Decision::Refuse(refusal) = decision {
-        return Err(explain_refusal(boot, inspection, refusal));
+    if let Decision::Refuse(refusal, remedy) = decision {
+        return Err(BootError { error: explain_refusal(boot, inspection, refusal), remedy });
     }
 
     if let Some(quarantine) = &inspection.quarantine {

@@ -1,5 +1,8 @@
 //! Decides how a member with a WAL starts. `docs/internals/recovery.md` gives the reasons.
 
+use crate::Fatal;
+use api::LogPosition;
+
 /// What `inspect` has found, and the flags that matter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Facts {
@@ -49,7 +52,8 @@ pub enum Log {
 pub enum Doubt {
     None,
     Diverged,
-    Resyncing,
+    /// The member may have acknowledged entries up to this position.
+    Resyncing(LogPosition),
     Undone,
 }
 
@@ -60,8 +64,8 @@ pub enum Decision {
     RebuildBackend,
     FinishInstall,
     RebuildWal,
-    /// Change nothing, and fail. A [repair](crate::repair) may follow.
-    Refuse(Refusal),
+    /// Change nothing, and fail. A [repair](crate::repair) may apply the remedy, if there is one.
+    Refuse(Refusal, Option<Remedy>),
 }
 
 /// The fact that prevents a start.
@@ -73,27 +77,67 @@ pub enum Refusal {
     Quarantine,
 }
 
+/// What a [repair](crate::repair) must do for a member that cannot start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// Rebuild the WAL on the member's own backend.
+    ReplaceWal,
+    /// Copy a peer's backend, and rebuild the WAL on that.
+    CopyBackend,
+    /// Like `CopyBackend` if a quorum runs. Otherwise start with this vote floor.
+    Resync(LogPosition),
+}
+
+/// A start that has failed.
+#[derive(Debug)]
+pub struct BootError {
+    pub error: Fatal,
+    /// `None` if no repair can help.
+    pub remedy: Option<Remedy>,
+}
+
 impl Facts {
     /// Returns the decision of the first row that applies.
     #[rustfmt::skip]
     pub fn decide(self) -> Decision {
-        use {Backend::*, Decision::*, Log::*, Refusal::*};
+        use {Backend::*, Decision::*, Log::*, Refusal::*, Remedy::*};
+        use Doubt::{Diverged, Resyncing, Undone};
         let Facts { backend, log, doubt, is_sole_voter, is_forced, has_autopilot } = self;
 
-        match (backend,         log,        doubt,            is_sole_voter, is_forced, has_autopilot) {
-            (Foreign,           _,          _,                _,     _,     _   ) => Refuse(ForeignBackend),
-            (Behind | Unusable, _,          _,                _,     _,     _   ) => Refuse(Indexes),
-            (Ahead,             _,          _,                _,     true,  _   ) => Refuse(Indexes),
-            (_,                 LostMiddle, _,                true,  _,     _   ) => Refuse(LostRecords),
-            (_,                 _,          Doubt::Diverged,  _,     _,     _   ) => Refuse(Quarantine),
-            (_,                 _,          Doubt::Resyncing, _,     _,     true) => Refuse(Quarantine),
-            (_,                 _,          Doubt::Undone,    _,     false, _   ) => Refuse(Quarantine),
-            (_,       LostEnd | LostMiddle, _,                false, _,     _   ) => RebuildWal,
-            (Ahead | Overtaking, _,         _,                _,     false, _   ) => RebuildWal,
-            (Installing,        _,          _,                _,     _,     _   ) => FinishInstall,
-            (Missing,           _,          _,                _,     _,     _   ) => RebuildBackend,
-            (Matches | Overtaking, _,       _,                _,     _,     _   ) => Run,
+        match (backend,   log,         doubt,         is_sole_voter, is_forced, has_autopilot) {
+            (Foreign,    _,           _,             _,     _,     _   ) => Refuse(ForeignBackend, None),
+            (Behind,     _,           _,             _,     _,     _   ) => Refuse(Indexes, Some(CopyBackend)),
+            (Unusable,   _,           _,             _,     _,     _   ) => Refuse(Indexes, Some(ReplaceWal)),
+            (Ahead,      _,           _,             _,     true,  _   ) => Refuse(Indexes, Some(ReplaceWal)),
+            (_,          LostMiddle,  _,             true,  _,     _   ) => Refuse(LostRecords, None),
+            (_,          _,           Diverged,      _,     _,     _   ) => Refuse(Quarantine, Some(CopyBackend)),
+            (_,          _,           Resyncing(at), _,     _,     true) => Refuse(Quarantine, Some(Resync(at))),
+            (_,          _,           Undone,        _,     false, _   ) => Refuse(Quarantine, None),
+            (_, LostEnd | LostMiddle, _,             false, _,     _   ) => RebuildWal,
+            (Ahead | Overtaking, _,   _,             _,     false, _   ) => RebuildWal,
+            (Installing, _,           _,             _,     _,     _   ) => FinishInstall,
+            (Missing,    _,           _,             _,     _,     _   ) => RebuildBackend,
+            (Matches | Overtaking, _, _,             _,     _,     _   ) => Run,
         }
+    }
+}
+
+/// Files that cannot be read yield no [`Facts`], so the bad file alone decides the remedy.
+impl From<Fatal> for BootError {
+    fn from(error: Fatal) -> BootError {
+        let remedy = match &error {
+            Fatal::Damaged(_) | Fatal::Unreadable(_) => Some(Remedy::CopyBackend),
+            Fatal::WalDamaged(_) => Some(Remedy::ReplaceWal),
+            Fatal::Wal(e) if e.is_damage() || e.is_unreadable() => Some(Remedy::ReplaceWal),
+            _ => None,
+        };
+        BootError { error, remedy }
+    }
+}
+
+impl From<BootError> for Fatal {
+    fn from(failure: BootError) -> Fatal {
+        failure.error
     }
 }
 
@@ -104,7 +148,7 @@ impl std::fmt::Display for Decision {
             Decision::RebuildBackend => "rebuild the missing database from the WAL",
             Decision::FinishInstall => "finish installing the leader's database snapshot",
             Decision::RebuildWal => "rebuild the WAL on the database, and keep the old one",
-            Decision::Refuse(_) => "refuse, and change no file",
+            Decision::Refuse(..) => "refuse, and change no file",
         })
     }
 }

@@ -91,7 +91,7 @@ pub(super) fn inspect(boot: &BootConfig, quarantine: Option<Restart>) -> Result<
         }
         None | Some(RestartCause::Damaged | RestartCause::Stale(_)) => Doubt::None,
         Some(RestartCause::Diverged(_)) => Doubt::Diverged,
-        Some(RestartCause::Resyncing(_)) => Doubt::Resyncing,
+        Some(RestartCause::Resyncing(floor)) => Doubt::Resyncing(*floor),
         Some(RestartCause::Undone) => Doubt::Undone,
     };
 

@@ -1,7 +1,11 @@
 //! Checks the decision of a start for every combination of facts, against the promises that the
 //! table must keep.
 
-use member::decision::{Backend, Decision, Doubt, Facts, Log};
+use api::{LogIndex, LogPosition, Term};
+use member::decision::{Backend, Decision, Doubt, Facts, Log, Remedy};
+
+const FLOOR: LogPosition = LogPosition { term: Term(3), index: LogIndex(40) };
+const RESYNCING: Doubt = Doubt::Resyncing(FLOOR);
 
 fn all_facts() -> Vec<Facts> {
     use Backend::*;
@@ -9,7 +13,7 @@ fn all_facts() -> Vec<Facts> {
     let mut all = Vec::new();
     for backend in [Matches, Missing, Installing, Behind, Ahead, Overtaking, Unusable, Foreign] {
         for log in [Log::Intact, Log::LostEnd, Log::LostMiddle] {
-            for doubt in [Doubt::None, Doubt::Diverged, Doubt::Resyncing, Doubt::Undone] {
+            for doubt in [Doubt::None, Doubt::Diverged, RESYNCING, Doubt::Undone] {
                 for flags in 0..8 {
                     let [is_sole_voter, is_forced, has_autopilot] =
                         [1, 2, 4].map(|bit| flags & bit != 0);
@@ -29,7 +33,7 @@ fn all_facts() -> Vec<Facts> {
 }
 
 fn starts(facts: Facts) -> bool {
-    !matches!(facts.decide(), Decision::Refuse(_))
+    !matches!(facts.decide(), Decision::Refuse(..))
 }
 
 #[test]
@@ -76,8 +80,24 @@ fn files_that_go_etcd_can_use_start_whatever_the_flags() {
 
 #[test]
 fn autopilot_changes_only_whether_an_old_copy_is_first_replaced() {
-    for facts in all_facts().into_iter().filter(|facts| facts.doubt != Doubt::Resyncing) {
+    for facts in all_facts().into_iter().filter(|facts| facts.doubt != RESYNCING) {
         let toggled = Facts { has_autopilot: !facts.has_autopilot, ..facts };
         assert_eq!(facts.decide(), toggled.decide(), "{facts:?}");
+    }
+}
+
+#[test]
+fn repair_replaces_only_files_that_are_known_to_be_bad() {
+    for facts in all_facts() {
+        let Decision::Refuse(_, Some(remedy)) = facts.decide() else { continue };
+
+        let is_justified = match remedy {
+            Remedy::ReplaceWal => [Backend::Ahead, Backend::Unusable].contains(&facts.backend),
+            Remedy::CopyBackend => {
+                facts.backend == Backend::Behind || facts.doubt == Doubt::Diverged
+            }
+            Remedy::Resync(floor) => facts.doubt == Doubt::Resyncing(floor),
+        };
+        assert!(is_justified && facts.backend != Backend::Foreign, "{facts:?}");
     }
 }

@@ -4,6 +4,7 @@ use crate::config::Config;
 use crate::runtime::process::clock::Clock;
 use crate::runtime::process::threads::lifecycle;
 use crate::runtime::state::responder::Responder;
+use member::decision::Remedy;
 use member::incoming::SyncedSnapshot;
 use member::repair::{Peers, Repair, RepairStep};
 use member::status::{DatabaseRequest, MemberStatus};
@@ -37,13 +38,15 @@ pub fn begin(
     config: &Config,
     boot: &BootConfig,
     error: Fatal,
+    remedy: Remedy,
     clock: Clock,
 ) -> Result<Repair, Fatal> {
     let mut secret = [0; 16];
     getrandom::fill(&mut secret)
         .map_err(|e| Fatal::Io(format!("failed to get a random seed from the OS: {e}")))?;
 
-    Ok(Repair::new(boot.clone(), error, clock.now_ms(), secret, super::join::is_automatic(config)))
+    let can_rejoin = super::join::is_automatic(config);
+    Ok(Repair::new(boot.clone(), error, remedy, clock.now_ms(), secret, can_rejoin))
 }
 
 /// Alternates between a step of `repair` and an attempt to start.

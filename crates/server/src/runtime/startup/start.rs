@@ -54,7 +54,8 @@ use crossbeam_channel::bounded;
 use futures_util::future::BoxFuture;
 use member::repair::Repair;
 use member::{
-    BootConfig, Fatal, InitialCluster, Joined, Layout, LogRetention, Member, Tuning, Verify,
+    BootConfig, BootError, Fatal, InitialCluster, Joined, Layout, LogRetention, Member, Tuning,
+    Verify,
 };
 use parking_lot::Mutex;
 use queue::queue;
@@ -668,8 +669,10 @@ fn start_member(
     // Open the member's files, and repair them if that fails and the operator wants it.
     let booting = Instant::now();
     let (mut member, wal, warnings) = match Member::boot(boot.clone()) {
-        Err(error) if has_wal && wants_repair(&boot, &error) => {
-            let plan = repair::begin(config, &boot, error, clock)?;
+        Err(BootError { error, remedy: Some(remedy) })
+            if has_wal && Repair::is_requested(&boot) =>
+        {
+            let plan = repair::begin(config, &boot, error, remedy, clock)?;
             let server = Arc::new(StartupServer::new(plan.status().encode().into(), true));
             let run = || repair::run(plan, &boot, connector, clock);
             let outcome =
@@ -690,11 +693,6 @@ fn start_member(
 
     finish_boot(config, start.changes, &mut member, warnings);
     Ok(Some(Started { member, wal, pending_io, remotes: start.remotes, collector, booting }))
-}
-
-/// Returns whether a start that has failed with `error` continues with a repair.
-pub(in crate::runtime) fn wants_repair(boot: &BootConfig, error: &Fatal) -> bool {
-    Repair::applies_to(error) && Repair::is_requested(boot)
 }
 
 /// Tells the member how it has joined, and logs the `warnings` of its boot and those about its

@@ -261,7 +261,7 @@ impl World {
         }
 
         node.boot(now_us, &mut self.rng, &self.plan)
-            .map_err(|e| format!("{id:x} failed to start: {e}"))?;
+            .map_err(|e| format!("{id:x} failed to start: {}", e.error))?;
         self.log_event(|| {
             format!("{id:x}: corrupted a value at database file offsets {offsets:?}")
         });

@@ -8,7 +8,7 @@
 //!
 //! A repair runs before the member starts, so it is the same wherever the damage was found. Each
 //! round begins with another attempt to start, so no finding is final, and a crash at any
-//! point only repeats work.
+//! point only repeats work. The start [decides](crate::decision) on the [`Remedy`].
 //!
 //! | What is wrong | Repair | Needs |
 //! |---|---|---|
@@ -36,11 +36,12 @@ pub use swap::{
     undo,
 };
 
+use crate::decision::Remedy;
 use crate::incoming::{IncomingSnapshot, SnapshotReceiver, SyncedSnapshot};
 use crate::lifecycle::inspection::is_sole_voter;
 use crate::moves::Moves;
 use crate::status::{self, DatabaseRequest, MemberStatus, PeerStatus};
-use crate::{Action, BootConfig, Booted, Fatal, Member, Provenance, Relation};
+use crate::{Action, BootConfig, BootError, Booted, Fatal, Member, Provenance, Relation};
 use api::{LogIndex, LogPosition, MemberId, Term};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,27 +80,15 @@ pub struct Repair {
     secret: [u8; 16],
     can_rejoin: bool,
     started_ms: u64,
-    /// The error of the latest attempt to start.
+    /// The error of the latest attempt to start, and the remedy that it calls for.
     error: Fatal,
+    remedy: Remedy,
     actions: Vec<Action>,
     /// The obstacle that was last logged.
     obstacle: String,
 }
 
 impl Repair {
-    /// Returns whether a repair may help a member whose start has failed with `error`.
-    pub fn applies_to(error: &Fatal) -> bool {
-        match error {
-            Fatal::Damaged(_)
-            | Fatal::Unreadable(_)
-            | Fatal::Diverged(..)
-            | Fatal::Stale(..)
-            | Fatal::WalDamaged(_) => true,
-            Fatal::Wal(e) => e.is_damage() || e.is_unreadable(),
-            _ => false,
-        }
-    }
-
     /// Returns whether the operator has asked for the member `boot` to be repaired: with
     /// `--autopilot`, or by moving `member/snap` away.
     ///
@@ -115,11 +104,12 @@ impl Repair {
             || (is_snap_empty && has_peers && boot.force_new_cluster.is_none())
     }
 
-    /// Begins the repair of `error` at `now_ms`. `secret` must be random. `can_rejoin` says whether
-    /// the flags let the member join by itself once it has no data.
+    /// Begins to apply the `remedy` for `error` at `now_ms`. `secret` must be random. `can_rejoin`
+    /// says whether the flags let the member join by itself once it has no data.
     pub fn new(
         boot: BootConfig,
         error: Fatal,
+        remedy: Remedy,
         now_ms: u64,
         secret: [u8; 16],
         can_rejoin: bool,
@@ -132,6 +122,7 @@ impl Repair {
             can_rejoin,
             started_ms: now_ms,
             error,
+            remedy,
             actions: Vec::new(),
             obstacle,
         }
@@ -164,7 +155,7 @@ impl Repair {
         now_ms: u64,
         peers: &'a Peers,
     ) -> Result<RepairStep<'a>, Fatal> {
-        let step = self.step_for(now_ms, &self.error, peers)?;
+        let step = self.step_for(now_ms, &self.error, self.remedy, peers)?;
         match &step {
             RepairStep::Restart => self.record(Action::RepairWal)?,
             RepairStep::Wait(obstacle) => self.wait(now_ms, obstacle)?,
@@ -187,11 +178,12 @@ impl Repair {
                 }
                 Ok(Some(booted))
             }
-            Err(error) if Repair::applies_to(&error) => {
+            Err(BootError { error, remedy: Some(remedy) }) => {
                 self.error = error;
+                self.remedy = remedy;
                 Ok(None)
             }
-            Err(error) => Err(error),
+            Err(failure) => Err(failure.error),
         }
     }
 
@@ -213,16 +205,17 @@ impl Repair {
         &self,
         now_ms: u64,
         error: &Fatal,
+        remedy: Remedy,
         peers: &'a Peers,
     ) -> Result<RepairStep<'a>, Fatal> {
         if error.is_unreadable() && !self.has_lasted(now_ms, UNREADABLE_ELECTIONS) {
             return Ok(RepairStep::Wait("the read errors may pass".into()));
         }
 
-        let step = match error {
-            Fatal::Stale(_, floor) => self.repair_stale(now_ms, error, *floor, peers),
-            Fatal::Wal(_) | Fatal::WalDamaged(_) => self.repair_wal(now_ms, error, peers),
-            _ => self.repair_backend(error, peers),
+        let step = match remedy {
+            Remedy::Resync(floor) => self.repair_stale(now_ms, error, floor, peers),
+            Remedy::ReplaceWal => self.repair_wal(now_ms, error, peers),
+            Remedy::CopyBackend => self.repair_backend(error, peers),
         };
         match step {
             Err(e) if e.is_unreadable() => Ok(RepairStep::Wait(e.to_string())),
@@ -344,10 +337,12 @@ impl Repair {
         error: &Fatal,
         peers: &'a Peers,
     ) -> Result<RepairStep<'a>, Fatal> {
-        let mut store = match self.boot.open_verified_store() {
+        let mut store = match self.boot.open_verified_store().map_err(BootError::from) {
             Ok(store) => store,
-            Err(e) if Repair::applies_to(&e) => return self.step_for(now_ms, &e, peers),
-            Err(e) => return Err(e),
+            Err(BootError { error, remedy: Some(remedy) }) => {
+                return self.step_for(now_ms, &error, remedy, peers);
+            }
+            Err(failure) => return Err(failure.error),
         };
 
         let rebuild = Rebuild::prepare(&self.boot, &mut store)?;

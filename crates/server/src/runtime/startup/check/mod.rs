@@ -26,6 +26,7 @@ use crate::runtime::process::pending_io::PendingIo;
 use crate::runtime::state::responder::Responder;
 use disk::DryRunDisk;
 use gocompat::{format_bytes, format_os_error};
+use member::repair::Repair;
 use member::{BootConfig, Fatal, Layout, Member, Verify};
 use report::Severity;
 use std::sync::Arc;
@@ -177,7 +178,8 @@ impl Attempt {
         let (result, logs) = logging::capture(|| {
             let boot = boot_config(config, resolved, disk.clone())?;
             let booted = Member::boot(boot.clone());
-            would_repair = booted.as_ref().is_err_and(|error| start::wants_repair(&boot, error));
+            let has_remedy = booted.as_ref().is_err_and(|failure| failure.remedy.is_some());
+            would_repair = has_remedy && Repair::is_requested(&boot);
 
             let (mut member, _, warnings) = booted?;
             start::finish_boot(config, join::OwnChanges::default(), &mut member, warnings);
