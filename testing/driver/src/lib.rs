@@ -1,17 +1,21 @@
 //! Drives one member as the runtime does, but on the test's thread and clock.
 //!
-//! Methods that return no `Result` panic if the member fails.
+//! [`Workers`] carries out the effects that need no peer or client, for tests of any number of
+//! members. [`Driver`] adds the clock and the clients of a single one. Its methods that return no
+//! `Result` panic if the member fails.
 
 mod config;
+mod workers;
 
 pub use config::{boot_config, initial_cluster, member_config};
+pub use workers::Workers;
 
 pub mod procedure;
 
 use api::raft::Message;
 use member::fair::{Class, Flow};
-use member::{BootConfig, Call, Fatal, FlushJob, Input, Member, Outcome, Output};
-use member::{PeerView, Principal, Request, Responder, WalWriter};
+use member::{BootConfig, Call, Fatal, Input, Member, Outcome, Output};
+use member::{PeerView, Principal, Request, Responder};
 
 /// The responder of a client that never cancels.
 pub struct Caller<N> {
@@ -42,20 +46,16 @@ impl<N> Responder for Caller<N> {
     }
 }
 
-/// A running member. Its WAL tasks, apply jobs and reads complete at once. `N` is the type of the
-/// callers' names.
+/// A running member. Its WAL tasks, apply jobs and reads complete at once. Its flush jobs wait for
+/// the test by default. `N` is the type of the callers' names.
 pub struct Driver<N = &'static str> {
     pub member: Member<Caller<N>>,
-    pub wal: WalWriter,
+    pub workers: Workers<Caller<N>>,
     pub now_ms: u64,
     /// The responses in the order in which they were sent, each with the name of its caller.
     pub responses: Vec<(N, Outcome)>,
-    /// Flush jobs that wait for the test to run them.
-    pub jobs: Vec<FlushJob>,
     /// The messages to peers, which the test may deliver.
     pub messages: Vec<Message>,
-    /// Whether flush jobs complete at once instead of waiting in `jobs`.
-    pub runs_flush_jobs: bool,
     /// Whether a read that the store rejects gets an error response instead of failing the step.
     pub allows_rejected_reads: bool,
     /// What each peer responds when its view is fetched, or `None` if it does not respond.
@@ -71,12 +71,10 @@ impl<N: PartialEq> Driver<N> {
         let (member, wal, _warnings) = Member::boot(config)?;
         Ok(Driver {
             member,
-            wal,
+            workers: Workers { holds_flushes: true, ..Workers::new(wal) },
             now_ms,
             responses: Vec::new(),
-            jobs: Vec::new(),
             messages: Vec::new(),
-            runs_flush_jobs: false,
             allows_rejected_reads: false,
             peer_view: Some(PeerView::default()),
             max_txn_ops,
@@ -96,38 +94,27 @@ impl<N: PartialEq> Driver<N> {
     /// Returns whether a WAL sync or a job completed, in which case the next step can follow at
     /// once.
     fn try_step(&mut self) -> Result<bool, Fatal> {
-        let effects = self.member.step(self.now_ms)?;
-        self.messages.extend(effects.messages);
+        let (messages, outputs) = self.workers.step(&mut self.member, self.now_ms)?;
+        self.messages.extend(messages);
 
-        let mut inputs = Vec::new();
-        if !effects.wal_tasks.is_empty() {
-            let synced = self.wal.execute_and_sync(effects.wal_tasks)?;
-            inputs.push(Input::WalSynced(Box::new(synced)));
-        }
-
-        for output in effects.outputs {
-            match output {
-                Output::Reply { responder, result } => {
+        for output in outputs {
+            match self.workers.carry_out(output)? {
+                Some(Output::Reply { responder, result }) => {
                     self.responses.push((responder.name, result));
                 }
-                Output::Read { responder, request, .. } => {
+                Some(Output::Read { responder, request, .. }) => {
                     let result = self.read(request)?;
                     self.responses.push((responder.name, result));
                 }
-                Output::Apply(job) => inputs.push(Input::ApplyDone(Box::new(job.run()?))),
-                Output::Flush(job) if self.runs_flush_jobs => {
-                    inputs.push(Input::FlushDone(Box::new(job.run(&|_| ())?)));
+                Some(Output::FetchView(peer)) => {
+                    self.workers.inbox.push(Input::View(peer, self.peer_view.clone()));
                 }
-                Output::Flush(job) => self.jobs.push(*job),
-                Output::FetchView(peer) => inputs.push(Input::View(peer, self.peer_view.clone())),
                 _ => {}
             }
         }
 
-        let has_new_input = !inputs.is_empty();
-        for input in inputs {
-            self.member.handle(self.now_ms, input)?;
-        }
+        let has_new_input = !self.workers.inbox.is_empty();
+        self.workers.deliver(&mut self.member, self.now_ms)?;
         Ok(has_new_input)
     }
 
@@ -181,19 +168,18 @@ impl<N: PartialEq> Driver<N> {
 
     /// Completes the oldest flush job and runs the member.
     pub fn finish_job(&mut self) {
-        let done = self.jobs.remove(0).run(&|_| ()).unwrap();
-        self.handle(Input::FlushDone(Box::new(done)));
+        assert!(self.workers.run_flush().unwrap(), "no flush job is waiting");
         self.run();
     }
 
     /// Completes flush jobs until the member starts no more.
     pub fn finish_jobs(&mut self) {
-        while !self.jobs.is_empty() {
-            self.finish_job();
+        while self.workers.run_flush().unwrap() {
+            self.run();
         }
     }
 
     pub fn stop(self) {
-        self.member.stop(self.wal, &mut Vec::new()).unwrap();
+        self.member.stop(self.workers.wal, &mut Vec::new()).unwrap();
     }
 }

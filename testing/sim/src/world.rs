@@ -19,7 +19,8 @@ use crate::streams::{PublishedState, Streams};
 use crate::verify::PendingOp;
 use db_snapshots::{DbSnapshotTransfer, Pin};
 use disk::{Crash, Fault, SimDisk, SimOptions};
-use member::{Fatal, FlushDone, FlushJob, Input, Member, WalWriter};
+use driver::Workers;
+use member::{Fatal, FlushDone, FlushJob, Input, Member};
 use requests::Call;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -172,7 +173,7 @@ struct World {
     /// Time at which the member last finished a step.
     last_step_ms: u64,
     member: Option<Member<u64>>,
-    wal: Option<WalWriter>,
+    workers: Option<Workers<u64>>,
     flush_job: Option<Box<FlushJob>>,
     flush_done: Option<FlushDone>,
     /// The model state when the latest backend job was created, which is what the database file
@@ -249,7 +250,7 @@ impl World {
             now_ms: 0,
             last_step_ms: 0,
             member: None,
-            wal: None,
+            workers: None,
             flush_job: None,
             flush_done: None,
             model_at_flush: None,

@@ -29,9 +29,8 @@ fn drive(node: &mut Driver, ms: u64) -> Result<(), Fatal> {
         drop(checked_ok(result));
     }
 
-    for job in node.jobs.drain(..) {
-        let done = job.run(&|_| ())?;
-        node.member.handle(node.now_ms, member::Input::FlushDone(Box::new(done)))?;
+    while node.workers.run_flush()? {
+        node.workers.deliver(&mut node.member, node.now_ms)?;
     }
     Ok(())
 }
@@ -405,7 +404,7 @@ fn boot_from_wal(input: &[u8]) -> bool {
         let Some(mut node) = checked_ok(boot(&disk, 3, force)) else { continue };
         let result = (1..20).try_for_each(|_| drive(&mut node, 200));
         if checked_ok(result).is_none()
-            || checked_ok(node.member.stop(node.wal, &mut Vec::new())).is_none()
+            || checked_ok(node.member.stop(node.workers.wal, &mut Vec::new())).is_none()
         {
             continue;
         }

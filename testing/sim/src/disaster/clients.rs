@@ -140,7 +140,7 @@ impl World {
         };
 
         let call = Call::new(self.register(pending), Principal::Member, request, 1);
-        self.process(m).inbox.push(Input::Call(call));
+        self.process(m).workers.inbox.push(Input::Call(call));
         Ok(())
     }
 

@@ -475,7 +475,7 @@ impl World {
         let order = Order { member: survivor.identity, kind };
         let process =
             self.machines[survivor.machine].process_mut().ok_or("a survivor has stopped")?;
-        process.inbox.push(Input::Recovery { responder: 0, order: Some(order) });
+        process.workers.inbox.push(Input::Recovery { responder: 0, order: Some(order) });
         self.run_for(2000)
     }
 

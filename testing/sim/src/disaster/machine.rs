@@ -7,8 +7,7 @@ use member::join::Joiner;
 use member::repair::{Peers, Repair};
 use member::status::PeerStatus;
 use member::{
-    Autopilot, BootConfig, Config, InitialCluster, InitialMember, Input, Joined, Layout, Member,
-    Tuning, WalWriter,
+    Autopilot, BootConfig, Config, InitialCluster, InitialMember, Joined, Layout, Member, Tuning,
 };
 use std::path::Path;
 
@@ -78,8 +77,7 @@ pub struct Flags {
 /// A member that is running.
 pub struct Process {
     pub member: Member<Responder>,
-    pub wal: WalWriter,
-    pub inbox: Vec<Input<Responder>>,
+    pub workers: driver::Workers<Responder>,
     /// The peers' URLs that it has learned when it joined.
     pub remotes: Vec<api::pb::etcdserverpb::Member>,
     pub is_serving: bool,

@@ -217,7 +217,7 @@ impl World {
         self.count("waits ended with cluster resume");
         for process in self.machines.iter_mut().filter_map(Machine::process_mut) {
             let order = Order { member: process.member.identity(), kind: OrderKind::Resume };
-            process.inbox.push(Input::Recovery { responder: 0, order: Some(order) });
+            process.workers.inbox.push(Input::Recovery { responder: 0, order: Some(order) });
         }
 
         self.await_write("after etcdctl cluster resume")
@@ -296,7 +296,7 @@ impl World {
     fn stop_gracefully(&mut self, m: usize) {
         let state = std::mem::replace(&mut self.machines[m].state, State::Down { until_ms: NEVER });
         if let State::Running(process) = state {
-            process.member.stop(process.wal, &mut Vec::new()).expect("the disk is healthy");
+            process.member.stop(process.workers.wal, &mut Vec::new()).expect("the disk is healthy");
         }
     }
 

@@ -12,6 +12,7 @@ use api::pb::etcdserverpb as pb;
 use api::raft::Message;
 use api::{ClusterId, Identity, LogIndex, MemberId};
 use disk::{Crash, SimDisk};
+use driver::Workers;
 use member::decision::Remedy;
 use member::incoming::SnapshotReceiver;
 use member::join::{Affiliation, ClusterView, Joiner, PeerState, PeerStates, Step, has_started};
@@ -339,8 +340,7 @@ impl World {
         });
         self.machines[m].state = State::Running(Box::new(Process {
             member,
-            wal,
-            inbox: Vec::new(),
+            workers: Workers::new(wal),
             remotes,
             is_serving: false,
             started_ms: self.now_ms,
@@ -549,7 +549,7 @@ impl World {
         let responder = self.register(Pending::Database(m, Box::new(source.clone())));
         let number = self.resolve(m, url).number;
         if let Some(process) = self.machines[number].process_mut() {
-            process.inbox.push(Input::DatabaseRequest { responder, request });
+            process.workers.inbox.push(Input::DatabaseRequest { responder, request });
         }
     }
 
@@ -640,7 +640,7 @@ impl World {
         if let Some(process) = self.find(to).and_then(|m| self.machines[m].process_mut()) {
             // Encoding drops the fields that the wire does not carry.
             let message = Message::decode(message.encode().into()).expect("the message is valid");
-            process.inbox.push(Input::raft(message));
+            process.workers.inbox.push(Input::raft(message));
         }
     }
 
@@ -681,30 +681,26 @@ impl World {
         }
 
         let active_peers = self.active_peers(own);
-        self.process(m).inbox.push(Input::ActivePeers(active_peers));
+        self.process(m).workers.inbox.push(Input::ActivePeers(active_peers));
 
         let losses_before = reported_losses(self.process(m));
 
         // Carrying out the effects of a step may yield inputs for another step.
-        while !self.process(m).inbox.is_empty() {
+        while !self.process(m).workers.inbox.is_empty() {
             let process = self.process(m);
             let before = process.member.applied().clone();
-            for input in std::mem::take(&mut process.inbox) {
-                process.member.handle(now_ms, input)?;
-            }
-            let effects = process.member.step(now_ms)?;
+            let (messages, outputs) = process.workers.step(&mut process.member, now_ms)?;
 
-            if !effects.wal_tasks.is_empty() {
-                let synced = process.wal.execute_and_sync(effects.wal_tasks)?;
-                let has_data = synced.stored_rights.is_some_and(|rights| !rights.began_empty());
-                process.inbox.push(Input::WalSynced(Box::new(synced)));
-                self.have_had_data.extend(has_data.then_some(own.member_id));
+            if let Some(Input::WalSynced(synced)) = process.workers.inbox.first()
+                && synced.stored_rights.is_some_and(|rights| !rights.began_empty())
+            {
+                self.have_had_data.insert(own.member_id);
             }
 
-            for message in effects.messages {
+            for message in messages {
                 self.send(Identity { member_id: message.to, ..own }, message);
             }
-            for output in effects.outputs {
+            for output in outputs {
                 if let Output::Replaced { applied } = &output {
                     check_right_data_survives(&before, applied)?;
                 }
@@ -754,9 +750,9 @@ impl World {
     }
 
     fn carry_out(&mut self, m: usize, output: Output<Responder>) -> Result<(), Failure> {
+        let Some(output) = self.process(m).workers.carry_out(output)? else { return Ok(()) };
+
         let input = match output {
-            Output::Apply(job) => Input::ApplyDone(Box::new(job.run()?)),
-            Output::Flush(job) => Input::FlushDone(Box::new(job.run(&|_| ())?)),
             Output::FetchStatuses => Input::Statuses(self.statuses_for(m)),
             Output::FetchView(peer) => {
                 let identity = Identity { member_id: peer, ..self.process(m).member.identity() };
@@ -774,7 +770,7 @@ impl World {
             }
             other => return self.deliver(m, other),
         };
-        self.process(m).inbox.push(input);
+        self.process(m).workers.inbox.push(input);
         Ok(())
     }
 

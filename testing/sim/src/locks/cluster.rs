@@ -105,7 +105,7 @@ impl Node {
         let machine = Machine { number, disk, flags, state, advice: String::new() };
 
         let mut driver = Driver::boot(machine.boot_config(0, rng))?;
-        driver.runs_flush_jobs = true;
+        driver.workers.holds_flushes = false;
 
         // An empty member campaigns only once it has tried to fetch its peers' statuses.
         driver.member.handle(0, Input::Statuses(Default::default()))?;

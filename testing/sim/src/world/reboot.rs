@@ -46,7 +46,7 @@ impl World {
 
         // Everything that the process held in memory is lost.
         self.member = None;
-        self.wal = None;
+        self.workers = None;
         self.flush_job = None;
         self.flush_done = None;
         self.db_snapshots.clear();
@@ -120,7 +120,7 @@ impl World {
         member.verify(member::Verify { files: true, state: true }).map_err(|e| e.to_string())?;
 
         self.member = Some(member);
-        self.wal = Some(wal);
+        self.workers = Some(driver::Workers::new(wal));
         Ok(())
     }
 

@@ -5,7 +5,8 @@ use super::{MEMBER_ID, TIMEOUT_MS, World};
 use crate::ops::Op;
 use crate::verify::{self, Observation, Outcome};
 use api::LogIndex;
-use member::{Fatal, Input, Member, Output, Response, WalWriter};
+use driver::Workers;
+use member::{Fatal, Member, Output, Response};
 use std::collections::BTreeMap;
 use store::{Applied, Change};
 
@@ -23,11 +24,11 @@ impl World {
         // next tick.
         self.wal_may_be_full(0);
 
-        let (Some(member), Some(wal)) = (&mut self.member, &mut self.wal) else {
+        let (Some(member), Some(workers)) = (&mut self.member, &mut self.workers) else {
             return Err("the member is not running".into());
         };
         let index_before = member.applied().index();
-        match step_with_inline_wal(member, wal, self.now_ms) {
+        match step_with_inline_wal(member, workers, self.now_ms) {
             Ok(outputs) => self.check_outputs(index_before, outputs),
             Err(e) => self.on_fatal_error(&e),
         }
@@ -251,18 +252,15 @@ fn header_revision(response: &Response) -> Option<i64> {
 /// Steps the member and syncs its WAL in turn until no WAL tasks remain.
 fn step_with_inline_wal(
     member: &mut Member<u64>,
-    wal: &mut WalWriter,
+    workers: &mut Workers<u64>,
     now_ms: u64,
 ) -> Result<Vec<Output<u64>>, Fatal> {
     let mut outputs = Vec::new();
     loop {
-        let effects = member.step(now_ms)?;
-        outputs.extend(effects.outputs);
-        if effects.wal_tasks.is_empty() {
+        let (_, new_outputs) = workers.step(member, now_ms)?;
+        outputs.extend(new_outputs);
+        if workers.inbox.is_empty() {
             return Ok(outputs);
         }
-
-        let synced = wal.execute_and_sync(effects.wal_tasks)?;
-        member.handle(now_ms, Input::WalSynced(Box::new(synced)))?;
     }
 }

@@ -22,7 +22,7 @@ fn run(disk: &SimDisk, day: u64, puts: usize) -> Revision {
     config.member.auto_compaction = Some(Policy::Periodic { period_ms: 10_000 });
     config.wall_ms += day * DAY_MS;
     let mut driver: Driver = Driver::boot(config).unwrap();
-    driver.runs_flush_jobs = true;
+    driver.workers.holds_flushes = false;
     driver.run();
 
     for _ in 0..puts {

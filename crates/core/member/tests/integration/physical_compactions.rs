@@ -42,7 +42,7 @@ fn with_history() -> Driver {
             .submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     }
 
-    assert!(driver.jobs.is_empty());
+    assert!(driver.workers.flush_jobs.is_empty());
     driver.responses.clear();
     driver
 }
@@ -70,7 +70,7 @@ fn physical_compaction_waits_for_flush_of_last_deletion() {
 
     driver.finish_job();
     assert!(driver.responses.is_empty(), "the compaction must not complete while a record remains");
-    assert_eq!(driver.jobs.len(), 1);
+    assert_eq!(driver.workers.flush_jobs.len(), 1);
 
     driver.finish_job();
     assert!(matches!(driver.responses[..], [("compaction", Ok(Response::Compact(_)))]));
@@ -122,5 +122,5 @@ fn index_compaction_is_rate_limited_only_under_writes() {
     for _ in 0..3 {
         driver.advance(0);
     }
-    assert_eq!(driver.jobs.len(), 1, "a flush should start after five index steps");
+    assert_eq!(driver.workers.flush_jobs.len(), 1, "a flush should start after five index steps");
 }

@@ -96,7 +96,7 @@ fn autopilot_keeps_the_history_after_a_burst_that_leaves_space() {
     config.member.flush_interval_ms = TICK_MS;
     config.store.quota_bytes = QUOTA;
     let mut driver = leader(config);
-    driver.runs_flush_jobs = true;
+    driver.workers.holds_flushes = false;
     driver.finish_jobs();
 
     for (puts, is_compacted) in [(20, false), (50, true)] {
@@ -113,7 +113,7 @@ fn autopilot_keeps_the_history_after_a_burst_that_leaves_space() {
 #[test]
 fn bounds_follow_the_memory_limit_in_both_directions() {
     let mut driver = leader(boot(disk(), Tuning::default()));
-    driver.runs_flush_jobs = true;
+    driver.workers.holds_flushes = false;
     for n in 0..200 {
         let put = pb::PutRequest { key: format!("{n:010000}").into(), ..Default::default() };
         driver.submit("put", Request::Put(put));
@@ -215,7 +215,7 @@ fn flush_starts_after_configured_entry_count() {
         let mut seen = 0;
         for _ in 0..20 {
             driver.submit("put", put(1));
-            seen += driver.jobs.len();
+            seen += driver.workers.flush_jobs.len();
             driver.finish_jobs();
         }
         assert_eq!(seen, flushes);
@@ -234,7 +234,8 @@ fn changes_are_flushed_once_per_interval_and_an_idle_member_writes_nothing() {
             if writes {
                 driver.submit("put", put(1));
             }
-            commits += driver.jobs.iter().filter(|job| job.is_commit()).count() as u64;
+            commits +=
+                driver.workers.flush_jobs.iter().filter(|job| job.is_commit()).count() as u64;
             driver.finish_jobs();
 
             // The member must ask for a step between two ticks.
@@ -518,7 +519,7 @@ fn pipelined_member_flushes_although_every_step_has_a_write() {
         driver.enqueue("put", put(1));
         driver.step();
     }
-    assert_eq!(driver.jobs.len(), 1);
+    assert_eq!(driver.workers.flush_jobs.len(), 1);
 }
 
 /// The writes during this defragmentation are several times the limit on unflushed changes.

@@ -24,7 +24,7 @@ fn stopped(verify: Verify) -> SimDisk {
         driver.submit("put", Request::Put(put));
     }
 
-    driver.member.stop_and_verify(driver.wal, verify, &mut Vec::new()).unwrap();
+    driver.member.stop_and_verify(driver.workers.wal, verify, &mut Vec::new()).unwrap();
     disk.crash_now();
     disk.reboot(Crash::Lose);
     disk

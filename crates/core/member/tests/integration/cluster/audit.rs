@@ -92,7 +92,7 @@ fn stopping_member_audits_the_writes_of_an_unreachable_peer() {
     let node = test.cluster.nodes.remove(&test.bystander).unwrap();
 
     let mut outputs = Vec::new();
-    node.member.stop(node.wal, &mut outputs).unwrap();
+    node.member.stop(node.workers.wal, &mut outputs).unwrap();
 
     let audits_write =
         |output| matches!(output, Output::Audit(records) if records[0].revision == Some(2));

@@ -307,7 +307,7 @@ fn flush_is_retried_after_space_is_freed() {
     for n in 0..70 {
         assert!(cluster.call(leader, put(n)).is_ok());
     }
-    assert_eq!(cluster.node(leader).jobs.len(), 1);
+    assert_eq!(cluster.node(leader).workers.flush_jobs.len(), 1);
 
     cluster.node(leader).disk.inject(Fault::Full(0));
     let hashes = cluster.hashes();
@@ -333,7 +333,7 @@ fn flush_is_retried_after_space_is_freed() {
 
     let node = cluster.nodes.remove(&leader).unwrap();
     let hash = node.member.applied().hash_kv(Revision(0), &|_| ()).unwrap();
-    drop((node.member, node.wal));
+    drop((node.member, node.workers.wal));
     node.disk.reboot(disk::Crash::Lose);
     let (member, _log) = boot(&node.disk, leader, &[1], cluster.now_ms, 1000).unwrap();
     assert_eq!(member.applied().hash_kv(Revision(0), &|_| ()).unwrap(), hash);

@@ -4,10 +4,10 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{MemberId, Revision};
 use disk::{SimDisk, SimOptions};
+use driver::Workers;
 use member::fair::Flow;
-use member::{ApplyJob, Call, ForwardAttempt, Input, Member, Output, Principal, Request, Response};
-use member::{BootConfig, Config, FlushJob, InitialCluster, Tuning};
-use member::{WalTask, WalWriter};
+use member::{BootConfig, Config, InitialCluster, Tuning, WalWriter};
+use member::{Call, ForwardAttempt, Input, Member, Output, Principal, Request, Response};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -51,12 +51,7 @@ impl member::Responder for Caller {
 pub struct Node {
     pub disk: SimDisk,
     pub member: Member<Caller>,
-    pub wal: WalWriter,
-    pub jobs: VecDeque<FlushJob>,
-    /// WAL tasks that were queued while the member's disk was stalled.
-    pub wal_backlog: Vec<WalTask>,
-    /// The apply job that the member has started, until it runs.
-    pub apply_job: Option<Box<ApplyJob>>,
+    pub workers: Workers<Caller>,
     /// Attempts to forward a request to the leader that have not been served.
     pub forwards: Vec<ForwardAttempt>,
     pub removed: bool,
@@ -68,10 +63,7 @@ impl Node {
         Node {
             disk,
             member,
-            wal,
-            jobs: VecDeque::new(),
-            wal_backlog: Vec::new(),
-            apply_job: None,
+            workers: Workers { holds_flushes: true, ..Workers::new(wal) },
             forwards: Vec::new(),
             removed: false,
             audit_records: Vec::new(),
@@ -268,22 +260,22 @@ impl Cluster {
     /// delivering them.
     pub fn step(&mut self, id: u64) -> Vec<Message> {
         let now_ms = self.now_ms;
-        let mut messages = Vec::new();
+        self.node(id).workers.holds_wal = self.stalled.contains(&id);
+        self.node(id).workers.holds_apply = self.slow_apply.contains(&id);
 
+        let mut sent = Vec::new();
         loop {
-            let node = self.node(id);
-            let effects = node.member.step(now_ms).unwrap();
-            messages.extend(effects.messages);
-            node.wal_backlog.extend(effects.wal_tasks);
-            let has_fetched = effects.outputs.iter().any(|o| matches!(o, Output::FetchView(_)));
-            for output in effects.outputs {
-                self.record(id, output);
-            }
+            let Node { member, workers, .. } = self.node(id);
+            let (messages, outputs) = workers.step(member, now_ms).unwrap();
+            sent.extend(messages);
 
-            let has_synced = self.sync_wal(id);
-            let has_applied = self.run_apply_job(id);
-            if !has_synced && !has_applied && !has_fetched {
-                return messages;
+            for output in outputs {
+                if let Some(output) = self.node(id).workers.carry_out(output).unwrap() {
+                    self.record(id, output);
+                }
+            }
+            if self.node(id).workers.inbox.is_empty() {
+                return sent;
             }
         }
     }
@@ -301,8 +293,6 @@ impl Cluster {
             Output::Snapshot { responder, is_confirmed } => {
                 self.confirmations.insert(responder.request_id, is_confirmed);
             }
-            Output::Apply(job) => node.apply_job = Some(job),
-            Output::Flush(job) => node.jobs.push_back(*job),
             Output::ReadLog(job) => self.handle(id, Input::LogRead(Box::new(job.run()))),
             Output::Forward(attempt) => node.forwards.push(attempt),
             Output::Audit(records) => node.audit_records.extend(records),
@@ -312,7 +302,7 @@ impl Cluster {
             }
             Output::FetchView(peer) => {
                 let view = self.nodes.get(&peer.0).map(|peer| peer.member.peer_view());
-                self.handle(id, Input::View(peer, view));
+                self.node(id).workers.inbox.push(Input::View(peer, view));
             }
             Output::FetchVersions => self.version_fetches += 1,
             Output::SendSnapshot { message, applied } => {
@@ -322,38 +312,14 @@ impl Cluster {
         }
     }
 
-    /// Executes and syncs a member's WAL tasks, unless its disk is stalled. Returns whether it did.
-    fn sync_wal(&mut self, id: u64) -> bool {
-        if self.stalled.contains(&id) || self.node(id).wal_backlog.is_empty() {
-            return false;
-        }
-
-        let Node { wal, wal_backlog, .. } = self.node(id);
-        let synced = wal.execute_and_sync(std::mem::take(wal_backlog)).unwrap();
-
-        self.handle(id, Input::WalSynced(Box::new(synced)));
-        true
-    }
-
-    /// Runs a member's apply job, unless the member is in `slow_apply`. Returns whether it did.
-    fn run_apply_job(&mut self, id: u64) -> bool {
-        if self.slow_apply.contains(&id) {
-            return false;
-        }
-        let Some(job) = self.node(id).apply_job.take() else { return false };
-
-        let done = job.run().unwrap();
-        self.handle(id, Input::ApplyDone(Box::new(done)));
-        true
-    }
-
     /// Runs a member's oldest flush job without stepping the member. Returns whether it had one.
     pub fn run_flush_job(&mut self, id: u64) -> bool {
-        let Some(job) = self.node(id).jobs.pop_front() else { return false };
+        let now_ms = self.now_ms;
+        let Node { member, workers, .. } = self.node(id);
 
-        let done = job.run(&|_| ()).unwrap();
-        self.handle(id, Input::FlushDone(Box::new(done)));
-        true
+        let has_run = workers.run_flush().unwrap();
+        workers.deliver(member, now_ms).unwrap();
+        has_run
     }
 
     pub fn send(&mut self, mut message: Message) {
@@ -555,7 +521,7 @@ pub fn fall_behind(cluster: &mut Cluster, leader: u64, lagging: u64) {
     }
     cluster.advance(6000);
     assert!(
-        cluster.node(lagging).jobs.is_empty() == cluster.stalled.contains(&lagging),
+        cluster.node(lagging).workers.flush_jobs.is_empty() == cluster.stalled.contains(&lagging),
         "a flush job should start only once the WAL is synced"
     );
 
@@ -566,8 +532,8 @@ pub fn fall_behind(cluster: &mut Cluster, leader: u64, lagging: u64) {
 
     // Run the pending flush jobs of all members except `lagging`, whose jobs are set aside. Those
     // jobs cover only the first 1000 entries, so the next flush is due immediately.
-    let kept = std::mem::take(&mut cluster.node(lagging).jobs);
+    let kept = std::mem::take(&mut cluster.node(lagging).workers.flush_jobs);
     cluster.run_jobs();
-    cluster.node(lagging).jobs = kept;
+    cluster.node(lagging).workers.flush_jobs = kept;
     cluster.advance(6000);
 }

@@ -379,7 +379,7 @@ fn with_slow_apply(fast_lease_keep_alive: bool) -> (Cluster, u64) {
 
     cluster.slow_apply.insert(leader);
     cluster.submit(leader, put("slow"));
-    assert!(cluster.node(leader).apply_job.is_some(), "no apply job started");
+    assert!(cluster.node(leader).workers.apply_job.is_some(), "no apply job started");
     (cluster, leader)
 }
 

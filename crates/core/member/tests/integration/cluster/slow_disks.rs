@@ -103,12 +103,12 @@ fn heartbeats_queue_nothing_behind_a_hung_wal() {
     let mut cluster = start(usize::MAX);
     cluster.stalled.insert(2);
     cluster.put(1, "key");
-    let queued = cluster.node(2).wal_backlog.len();
+    let queued = cluster.node(2).workers.wal_tasks.len();
 
     for _ in 0..100 {
         cluster.submit(1, range("key", false));
     }
-    assert_eq!(cluster.node(2).wal_backlog.len(), queued);
+    assert_eq!(cluster.node(2).workers.wal_tasks.len(), queued);
 }
 
 /// The leader assumes that a follower has what it has reported, which a crash makes untrue.
@@ -138,7 +138,7 @@ fn flush_waits_for_the_wal() {
     let last = cluster.put(2, "key");
 
     cluster.advance(6000);
-    assert!(cluster.node(2).jobs.is_empty());
+    assert!(cluster.node(2).workers.flush_jobs.is_empty());
 
     cluster.stalled.clear();
     cluster.stabilize();

@@ -34,7 +34,7 @@ fn lagging_follower_receives_db_snapshot() {
         cluster.run_jobs();
         cluster.advance(500);
         assert!(
-            !cluster.node(lagging).jobs.is_empty(),
+            !cluster.node(lagging).workers.flush_jobs.is_empty(),
             "the snapshot should be installed by a background job"
         );
 
@@ -83,7 +83,7 @@ fn member_counts_toward_quorum_during_snapshot_install() {
         cluster.run_jobs();
         cluster.advance(500);
         assert!(
-            cluster.snapshots > 0 && !cluster.node(lagging).jobs.is_empty(),
+            cluster.snapshots > 0 && !cluster.node(lagging).workers.flush_jobs.is_empty(),
             "the snapshot should be received but not yet installed"
         );
 
@@ -91,7 +91,7 @@ fn member_counts_toward_quorum_during_snapshot_install() {
         cluster.advance(if leader_dies { 10_000 } else { 0 });
         let new_leader = if leader_dies { other } else { leader };
         let revision = cluster.put(new_leader, "meanwhile");
-        assert!(!cluster.node(lagging).jobs.is_empty());
+        assert!(!cluster.node(lagging).workers.flush_jobs.is_empty());
 
         cluster.isolated.clear();
         cluster.run_jobs();
@@ -117,7 +117,7 @@ fn make_member_3_lag(cluster: &mut Cluster) -> u64 {
     cluster.isolated.clear();
     cluster.advance(2000);
     assert!(
-        !cluster.node(leader).jobs.is_empty(),
+        !cluster.node(leader).workers.flush_jobs.is_empty(),
         "the leader should flush for the lagging follower's snapshot"
     );
     leader
@@ -262,14 +262,14 @@ fn removing_snapshot_recipient_resumes_log_compaction() {
 /// Runs the flush jobs of all members except `lagging`, and delivers a database snapshot to that
 /// member.
 fn deliver_db_snapshot(cluster: &mut Cluster, lagging: u64) {
-    let kept = std::mem::take(&mut cluster.node(lagging).jobs);
+    let kept = std::mem::take(&mut cluster.node(lagging).workers.flush_jobs);
     cluster.run_jobs();
 
     cluster.isolated.clear();
     cluster.advance(2000);
-    cluster.node(lagging).jobs.clear();
+    cluster.node(lagging).workers.flush_jobs.clear();
     cluster.run_jobs();
-    cluster.node(lagging).jobs = kept;
+    cluster.node(lagging).workers.flush_jobs = kept;
     cluster.advance(500);
     assert!(cluster.snapshots > 0, "no database snapshot was sent");
 }
@@ -315,13 +315,13 @@ fn replay_ignores_local_snapshot_superseded_by_leader() {
     fall_behind(&mut cluster, leader, lagging);
     deliver_db_snapshot(&mut cluster, lagging);
     assert!(
-        !cluster.node(lagging).jobs.is_empty(),
+        !cluster.node(lagging).workers.flush_jobs.is_empty(),
         "the local snapshot should still be in progress"
     );
 
     cluster.run_jobs();
     assert!(
-        !cluster.node(lagging).jobs.is_empty(),
+        !cluster.node(lagging).workers.flush_jobs.is_empty(),
         "the install job should follow the local snapshot"
     );
     cluster.run_jobs();
@@ -358,8 +358,9 @@ fn startup_syncs_wal_before_installing_snapshot() {
         cluster.run_jobs();
         assert!(cluster.snapshots > 0, "no database snapshot was sent");
 
-        let Node { disk, mut wal, wal_backlog: held, .. } = cluster.nodes.remove(&lagging).unwrap();
-        for task in held {
+        let Node { disk, workers, .. } = cluster.nodes.remove(&lagging).unwrap();
+        let mut wal = workers.wal;
+        for task in workers.wal_tasks {
             wal.execute(task).unwrap();
         }
 
@@ -426,7 +427,7 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
     // A repeated `MsgSnap` is ignored, because its file is gone.
     cluster.send(message.clone());
     cluster.stabilize();
-    assert!(cluster.node(lagging).jobs.is_empty());
+    assert!(cluster.node(lagging).workers.flush_jobs.is_empty());
 
     save_db_snapshot(&cluster.node(lagging).disk, &message, &applied);
     cluster.send(message);
