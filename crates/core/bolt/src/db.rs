@@ -24,6 +24,9 @@ use std::sync::Arc;
 const UNCHECKED_BYTES: usize = 1 << 20;
 /// ID of the first page after the two meta pages.
 const FIRST_DATA_PAGE: u64 = 2;
+// Offsets of the page header's fields, for error reports.
+const COUNT_OFFSET: usize = 10;
+const OVERFLOW_OFFSET: usize = 12;
 
 /// Options for opening a database.
 #[derive(Clone, Debug)]
@@ -466,6 +469,21 @@ fn extend_by(bytes: &mut Vec<u8>, len: usize) -> &mut [u8] {
     &mut bytes[start..]
 }
 
+fn check_page_id(id: u64, hwm: u64) -> Result<(), Error> {
+    if !(FIRST_DATA_PAGE..hwm).contains(&id) {
+        return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));
+    }
+    Ok(())
+}
+
+fn check_extent_end(id: u64, overflow: u32, hwm: u64) -> Result<(), Error> {
+    if u64::from(overflow) >= hwm - id {
+        let reason = format!("{overflow} overflow pages extend past the high-water mark");
+        return Err(Error::corrupt(id, OVERFLOW_OFFSET, reason));
+    }
+    Ok(())
+}
+
 impl Inner {
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("database state mutex poisoned")
@@ -566,13 +584,7 @@ impl Inner {
 
     /// Reads the raw bytes of a page and its overflow pages.
     fn read_extent(&self, id: u64, hwm: u64, read: ReadAt<'_>) -> Result<Bytes, Error> {
-        // Offsets of the header's fields, for error reports.
-        const COUNT_OFFSET: usize = 10;
-        const OVERFLOW_OFFSET: usize = 12;
-
-        if id < FIRST_DATA_PAGE || id >= hwm {
-            return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));
-        }
+        check_page_id(id, hwm)?;
 
         let mut bytes = Vec::new();
         let read_to = |end: usize, bytes: &mut Vec<u8>| {
@@ -588,13 +600,7 @@ impl Inner {
         // The header in the first page gives the length of the whole extent.
         read_to(self.page_size, &mut bytes)?;
         let (_, count, overflow) = page::check_header(id, &bytes)?;
-        if u64::from(overflow) >= hwm - id {
-            return Err(Error::corrupt(
-                id,
-                OVERFLOW_OFFSET,
-                format!("{overflow} overflow pages extend past the high-water mark"),
-            ));
-        }
+        check_extent_end(id, overflow, hwm)?;
 
         let len = self.page_size * (1 + overflow as usize);
         let elements_end = HEADER + count * ELEMENT;
@@ -622,9 +628,7 @@ impl Inner {
     /// Returns the number of pages that page `id` occupies, including its overflow pages, after
     /// checking that its header has the expected `flags`.
     pub fn extent_len(&self, id: u64, flags: u16, hwm: u64) -> Result<u64, Error> {
-        if id < 2 || id >= hwm {
-            return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));
-        }
+        check_page_id(id, hwm)?;
 
         let mut bytes = [0; HEADER];
         let offset = id * self.page_size as u64;
@@ -634,13 +638,7 @@ impl Inner {
         if found != flags {
             return Err(Error::corrupt(id, 8, format!("flags are {found:#x}, not {flags:#x}")));
         }
-        if u64::from(overflow) >= hwm - id {
-            return Err(Error::corrupt(
-                id,
-                12,
-                format!("{overflow} overflow pages extend past the high-water mark"),
-            ));
-        }
+        check_extent_end(id, overflow, hwm)?;
 
         Ok(1 + u64::from(overflow))
     }

@@ -213,27 +213,6 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the value of `key` without decoding any more pages into nodes.
-    pub fn get(&self, pages: &TxPages, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let mut node = self;
-        for _ in 0..DEPTH_MAX {
-            match &node.kind {
-                Kind::Leaf(items) => {
-                    let found = items.binary_search_by(|i| i.key.as_ref().cmp(key));
-                    return Ok(found.ok().map(|index| items[index].value.clone()));
-                }
-                Kind::Branch(children) => {
-                    let (_, child) = &children[child_index(children, key)];
-                    match child {
-                        Child::Node(child) => node = child,
-                        Child::Page(id) => return pages.get(*id, key),
-                    }
-                }
-            }
-        }
-        Err(Error::too_deep(0))
-    }
-
     /// Merges children that became small and drops empty ones, from the leaves up.
     pub fn rebalance(
         &mut self,

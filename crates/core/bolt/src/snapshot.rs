@@ -17,9 +17,6 @@ use std::path::Path;
 /// file.
 const CHUNK: u64 = 256 << 10;
 
-/// Callback that receives a part of a database snapshot and its byte offset in the snapshot.
-type ChunkSink<'a> = &'a mut dyn FnMut(&[u8], u64) -> Result<(), Error>;
-
 /// A point-in-time snapshot of the database that can be read in chunks as a bbolt file.
 pub struct DbSnapshot {
     source: Source,
@@ -126,30 +123,15 @@ impl DbSnapshot {
         disk.remove_file(path)
             .map_err(Error::io("unlink the temporary copy of a database snapshot"))?;
 
-        self.for_each_chunk(from, &mut |chunk, offset| {
-            file.write_at(chunk, offset - from)
-                .map_err(Error::io("write the temporary copy of a database snapshot"))?;
-            yield_hook(chunk.len());
-            Ok(())
-        })?;
-
-        self.source = Source::Copy(file, from);
-        Ok(())
-    }
-
-    /// Reads the database snapshot from offset `from` to its end, at most `CHUNK` bytes at a time,
-    /// and passes each part and its offset to `f`.
-    ///
-    /// # Errors
-    /// Stops at the first error from a read or from `f`.
-    pub(crate) fn for_each_chunk(&self, from: u64, f: ChunkSink<'_>) -> Result<(), Error> {
-        let mut offset = from;
-        while offset < self.len {
+        for offset in (from..self.len).step_by(CHUNK as usize) {
             let mut chunk = vec![0; CHUNK.min(self.len - offset) as usize];
             self.read_at(&mut chunk, offset)?;
-            f(&chunk, offset)?;
-            offset += chunk.len() as u64;
+            file.write_at(&chunk, offset - from)
+                .map_err(Error::io("write the temporary copy of a database snapshot"))?;
+            yield_hook(chunk.len());
         }
+
+        self.source = Source::Copy(file, from);
         Ok(())
     }
 }

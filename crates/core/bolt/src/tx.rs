@@ -70,18 +70,6 @@ impl TxPages {
         self.free.first_fit(len).is_some_and(|start| start < id)
     }
 
-    /// Looks up `key` in the unmodified subtree rooted at page `id`.
-    pub fn get(&self, mut id: u64, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        for _ in 0..DEPTH_MAX {
-            let page = self.db.page(id, self.hwm)?;
-            if page.is_leaf() {
-                return Ok(page.search(key).ok().map(|i| page.value(i)));
-            }
-            id = page.child(page.child_index(key));
-        }
-        Err(Error::too_deep(id))
-    }
-
     pub fn write(&mut self, id: u64, node: Node) {
         let replaced = self.dirty.insert(id, node);
         assert!(replaced.is_none(), "page {id} was allocated twice");
@@ -357,16 +345,6 @@ impl WriteTx {
 
         let root = crate::node::load(&mut bucket.root, &mut self.pages)?;
         root.put(&mut self.pages, Item { key, value, flags: 0 })
-    }
-
-    /// Returns the value of `key`, including this transaction's changes.
-    pub fn get(&mut self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.bucket(bucket)?;
-        match self.buckets.get(bucket).map(|b| &b.root) {
-            Some(Child::Node(node)) => node.get(&self.pages, key),
-            Some(Child::Page(id)) => self.pages.get(*id, key),
-            None => Ok(None),
-        }
     }
 
     /// Sets the bucket's sequence number, which etcd keeps at 0.

@@ -6,7 +6,6 @@ use crate::page::{BUCKET_FLAG, Meta, Page, u64_at};
 use crate::scan::PageScan;
 use crate::snapshot::DbSnapshot;
 use bytes::Bytes;
-use std::io;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
@@ -248,14 +247,6 @@ impl View {
             }
             _ => Ok(None),
         }
-    }
-
-    /// Streams the database as bbolt's `Tx.WriteTo` does: two metas, then all pages below the
-    /// high-water mark.
-    pub fn write_to(&self, out: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Error> {
-        self.db_snapshot().for_each_chunk(0, &mut |chunk, _| {
-            out(chunk).map_err(Error::io("write a database snapshot"))
-        })
     }
 
     /// Returns the pair with the greatest key in the bucket.

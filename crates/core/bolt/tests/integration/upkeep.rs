@@ -2,7 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "`bbolt check` reads real files")]
 
-use crate::reference;
+use crate::{read_db_snapshot, reference};
 use bolt::{Checksums, Db, Error, Fill, Options, ReclaimCursor, View};
 use bytes::Bytes;
 use disk::{Crash, Fault, SimDisk, SimOptions};
@@ -140,7 +140,7 @@ fn open_view_pins_only_the_pages_of_its_own_tree() {
 
     for (view, before) in views {
         assert_eq!(contents(&view).unwrap(), before);
-        view.write_to(&mut |_| Ok(())).unwrap();
+        read_db_snapshot(&view).unwrap();
     }
 }
 
@@ -152,7 +152,7 @@ fn file_is_not_truncated_under_an_open_view() {
 
     reclaim(&db).unwrap();
     assert_eq!(contents(&view).unwrap(), before);
-    view.write_to(&mut |_| Ok(())).unwrap();
+    read_db_snapshot(&view).unwrap();
 
     drop(view);
     reclaim(&db).unwrap();
@@ -223,7 +223,7 @@ fn thousand_flipped_bytes_are_harmless_or_detected() {
 
         let while_open = contents(&db.view());
         let scrubbed = db.view().scrub(0..len, &|_| ());
-        let copied = db.view().write_to(&mut |_| Ok(()));
+        let copied = read_db_snapshot(&db.view());
         drop(db);
         let reopened = open(&disk).and_then(|db| contents(&db.view()));
 

@@ -54,13 +54,8 @@ fn healthy_directory_passes_and_is_not_modified() {
         )
         .unwrap();
 
-        let mut bytes = Vec::new();
-        db.view()
-            .write_to(&mut |chunk| {
-                bytes.extend_from_slice(chunk);
-                Ok(())
-            })
-            .unwrap();
+        let mut bytes = vec![0; db.size() as usize];
+        db.view().db_snapshot().read_at(&mut bytes, 0).unwrap();
         drop(db);
 
         let layout = Layout::new(Path::new("/data"), None);
