@@ -6,7 +6,7 @@
 use crate::record::{Kind, Reader, Step};
 use crate::replay::{Location, decode_state};
 use crate::segment::{self, Segment};
-use crate::{WalError, WalSnapshot};
+use crate::{Bookmark, WalError, WalSnapshot};
 use api::raft::Entry;
 use api::{LogIndex, LogPosition, Term};
 use bytes::Bytes;
@@ -48,23 +48,14 @@ impl From<WalError> for Gap {
     }
 }
 
-/// A position between two records.
-#[derive(Clone, Copy, Debug, Default)]
-struct Cursor {
-    seq: u64,
-    offset: u64,
-    /// The running CRC, or 0 if it is unknown.
-    crc: u32,
-}
-
 /// A reader at the end of a growing WAL.
 #[derive(Debug)]
 pub struct Follower {
     disk: SharedDisk,
     dir: PathBuf,
-    cursor: Cursor,
+    cursor: Bookmark,
     /// The start of the record before `cursor`, if it is in the same segment.
-    previous: Option<Cursor>,
+    previous: Option<Bookmark>,
     log: Log,
     failed_polls: u32,
 }
@@ -91,7 +82,7 @@ impl Follower {
     pub fn new(disk: SharedDisk, dir: &Path, start: LogPosition) -> Result<Follower, Gap> {
         let names = segment::list(disk.as_ref(), dir)?;
         let first = names.iter().rfind(|name| name.index <= start.index.saturating_add(1));
-        let cursor = Cursor { seq: first.ok_or(Gap::Purged)?.seq, ..Cursor::default() };
+        let cursor = Bookmark { seq: first.ok_or(Gap::Purged)?.seq, ..Bookmark::default() };
 
         let log = Log {
             committed: start,
@@ -145,7 +136,7 @@ impl Follower {
                 break;
             }
 
-            self.cursor = Cursor { seq: name.seq + 1, offset: 0, ..self.cursor };
+            self.cursor = Bookmark { seq: name.seq + 1, offset: 0, ..self.cursor };
             self.previous = None;
         }
         Ok(())
@@ -189,7 +180,7 @@ impl Follower {
             }
 
             self.previous = Some(self.cursor);
-            self.cursor = Cursor { offset: reader.offset(), crc, ..self.cursor };
+            self.cursor = Bookmark { offset: reader.offset(), crc, ..self.cursor };
         }
         Ok(false)
     }

@@ -37,10 +37,10 @@ pub use durability::Loss;
 pub use error::WalError;
 pub use follow::{Follower, Gap, read_metadata};
 pub use inspect::{InspectedRecord, RecordContent, WalEnd, inspect};
-pub use lookup::{Bookmark, Found, Lookup};
+pub use lookup::{Found, Lookup};
 pub use replay::{Replay, exists, read_between, valid_snapshots};
 pub use salvage::{Salvage, salvage};
-pub use scrub::{ScrubCursor, ScrubOutcome, scrub};
+pub use scrub::{ScrubOutcome, scrub};
 pub use writer::{RECORD_OVERHEAD_BYTES, Recovery, TornRecord, Wal};
 
 use api::pb::walpb;
@@ -48,6 +48,16 @@ use api::raft::{ConfState, Malformed};
 use api::{LogIndex, LogPosition, Term};
 use bytes::Bytes;
 use prost::Message as _;
+
+/// A position between two records, at which a later read can continue without a search. The default
+/// is the start of the WAL.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Bookmark {
+    seq: u64,
+    offset: u64,
+    /// The running CRC, or 0 if it is unknown.
+    crc: u32,
+}
 
 /// A WAL record that marks the position of a raft snapshot in the raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

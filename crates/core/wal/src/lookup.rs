@@ -1,22 +1,12 @@
 //! Reads a range of entries from a WAL that is in use, for a follower that needs them.
 
-use crate::WalError;
 use crate::record::{Kind, Reader, Step};
-use crate::segment;
+use crate::{Bookmark, WalError, segment};
 use api::raft::Entry;
 use api::{LogIndex, Term};
 use disk::SharedDisk;
 use std::ops::RangeInclusive;
 use std::path::Path;
-
-/// The position of a record in the WAL. It spares a later read the search through a segment.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bookmark {
-    seq: u64,
-    offset: u64,
-    /// The running CRC, or 0 if it is unknown.
-    crc: u32,
-}
 
 /// The entries to read with [`Lookup::run`].
 #[derive(Clone, Debug)]

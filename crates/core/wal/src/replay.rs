@@ -344,11 +344,11 @@ pub fn read_between(
     scan(&segments?, &mut |location, kind, data| match kind {
         Kind::Snapshot => Ok(()),
         Kind::Entry => {
-            let entry = Entry::decode(data.clone()).map_err(|e| location.corrupt(&e))?;
+            let entry = Entry::decode(data).map_err(|e| location.corrupt(&e))?;
             if end.is_some_and(|end| entry.index >= end) {
                 return Ok(());
             }
-            collector.visit(&location, kind, data)
+            collector.entry(&location, entry)
         }
         _ => collector.visit(&location, kind, data),
     })?;

@@ -1,28 +1,19 @@
 //! Verifies the records of a WAL that is in use. Otherwise only the next start would read them,
 //! when the member no longer has a copy in memory.
 
-use crate::WalError;
 use crate::durability::Watermark;
 use crate::record::{Reader, Step};
 use crate::segment::{self, SegmentName};
+use crate::{Bookmark, WalError};
 use disk::SharedDisk;
 use std::io;
 use std::path::Path;
-
-/// The point at which a scrub continues. The default is the start of the WAL.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ScrubCursor {
-    seq: u64,
-    offset: u64,
-    /// The running CRC, or 0 if it is unknown.
-    crc: u32,
-}
 
 /// The result of one step of a scrub.
 #[derive(Debug)]
 pub enum ScrubOutcome {
     /// The records up to this point are intact.
-    Continue(ScrubCursor),
+    Continue(Bookmark),
     /// All synced records are intact.
     Done,
     /// The segment with this sequence number is damaged or unreadable. See [`crate::Wal::retire`].
@@ -37,7 +28,7 @@ pub enum ScrubOutcome {
 pub fn scrub(
     disk: &SharedDisk,
     dir: &Path,
-    cursor: ScrubCursor,
+    cursor: Bookmark,
     bytes: u64,
 ) -> Result<ScrubOutcome, WalError> {
     let names = segment::list(disk.as_ref(), dir)?;
@@ -47,7 +38,7 @@ pub fn scrub(
 
     let cursor = match name.seq == cursor.seq {
         true => cursor,
-        false => ScrubCursor { seq: name.seq, ..ScrubCursor::default() },
+        false => Bookmark { seq: name.seq, ..Bookmark::default() },
     };
 
     // The last segment is being written, so only its synced part can be read.
@@ -75,7 +66,7 @@ fn verify(
     disk: &SharedDisk,
     dir: &Path,
     name: SegmentName,
-    mut cursor: ScrubCursor,
+    mut cursor: Bookmark,
     bytes: u64,
     synced_len: Option<u64>,
 ) -> Result<ScrubOutcome, WalError> {
@@ -90,14 +81,14 @@ fn verify(
     reader.seek(cursor.offset);
     while let Step::Record(..) = reader.next(&mut cursor.crc)? {
         if reader.offset() - cursor.offset >= bytes {
-            return Ok(ScrubOutcome::Continue(ScrubCursor { offset: reader.offset(), ..cursor }));
+            return Ok(ScrubOutcome::Continue(Bookmark { offset: reader.offset(), ..cursor }));
         }
     }
     segment.file.evict();
 
     match synced_len {
         // The next segment's first record shows whether this one was complete.
-        None => Ok(ScrubOutcome::Continue(ScrubCursor { seq: name.seq + 1, offset: 0, ..cursor })),
+        None => Ok(ScrubOutcome::Continue(Bookmark { seq: name.seq + 1, offset: 0, ..cursor })),
         Some(len) if reader.offset() >= len => Ok(ScrubOutcome::Done),
         Some(_) => {
             Err(WalError::corrupt(&segment.path, reader.offset(), "synced records are missing"))

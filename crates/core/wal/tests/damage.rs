@@ -6,7 +6,7 @@ use bytes::Bytes;
 use disk::{Crash, Fault, SimDisk, SimOptions};
 use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
-use wal::{Loss, Recovery, Salvage, ScrubCursor, ScrubOutcome, Wal, WalOptions, WalSnapshot};
+use wal::{Bookmark, Loss, Recovery, Salvage, ScrubOutcome, Wal, WalOptions, WalSnapshot};
 
 const DIR: &str = "/wal";
 const SECTOR: usize = 512;
@@ -99,7 +99,7 @@ impl Fixture {
 
     /// Scrubs the whole WAL, and returns the sequence number of the first damaged segment.
     fn scrub(&self) -> Option<u64> {
-        let mut cursor = ScrubCursor::default();
+        let mut cursor = Bookmark::default();
         loop {
             match wal::scrub(&self.disk.shared(), Path::new(DIR), cursor, 1000).unwrap() {
                 ScrubOutcome::Continue(next) => cursor = next,

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use store::{Applied, Reclaim, ReclaimCursor, Store, YieldHook};
 use tracing::info;
-use wal::{ScrubCursor, ScrubOutcome};
+use wal::{Bookmark, ScrubOutcome};
 
 /// The file is shrunk if it is more than 1/N larger than it needs to be. Preallocation adds up to
 /// an eighth.
@@ -76,7 +76,7 @@ struct Pass {
 enum ScrubPosition {
     /// A byte offset in the backend.
     Backend(u64),
-    Wal(ScrubCursor),
+    Wal(Bookmark),
 }
 
 /// What decides whether the backend file should shrink.
@@ -282,7 +282,7 @@ impl Upkeep {
         counters.actions.record(Action::RepairWal);
 
         if matches!(self.scrub_position, ScrubPosition::Backend(0)) {
-            self.scrub_position = ScrubPosition::Wal(ScrubCursor::default());
+            self.scrub_position = ScrubPosition::Wal(Bookmark::default());
             self.next_scrub_ms = now_ms;
         }
     }
@@ -306,7 +306,7 @@ struct ReclaimStep {
 #[derive(Debug)]
 enum ScrubStep {
     Backend { applied: Arc<Applied>, bytes: Range<u64> },
-    Wal { files: Box<Files>, cursor: ScrubCursor, bytes: u64, outcome: ScrubOutcome },
+    Wal { files: Box<Files>, cursor: Bookmark, bytes: u64, outcome: ScrubOutcome },
 }
 
 /// The result of an [`UpkeepStep`].
@@ -389,7 +389,7 @@ impl ScrubStep {
             ScrubStep::Backend { bytes, .. } if bytes.end < db_size => {
                 return ScrubResult::Continue(ScrubPosition::Backend(bytes.end));
             }
-            ScrubStep::Backend { .. } => ScrubOutcome::Continue(ScrubCursor::default()),
+            ScrubStep::Backend { .. } => ScrubOutcome::Continue(Bookmark::default()),
             ScrubStep::Wal { outcome, .. } => outcome,
         };
 
