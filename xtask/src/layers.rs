@@ -13,8 +13,13 @@ const LAYERS: &[(&str, &str, &str)] = &[
         "",
         "error tree index backend auth state usage read digest v2 prepare store apply lessor watch",
     ),
-    // GRPC
 
+    (
+        "crates/io/grpc/src/",
+        "",
+        "status client_log accounting observation member_api messages services call http2 \
+         connection decoders",
+    ),
     // ETCDCTL
 ];
 

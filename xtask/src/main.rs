@@ -3,7 +3,7 @@
 //! `cargo xtask protos` writes the protobuf messages into
 //! `crates/core/api/src/pb/`. They are checked in, so a user builds neither protoc nor a generator.
 //! `cargo xtask protos --check` fails when the checked-in code is stale. There are
-//! no service stubs: `crates/io/grpc/src/methods.rs` is the table of methods.
+//! no service stubs: `crates/io/grpc/src/services/methods.rs` is the table of methods.
 //!
 //! `cargo xtask docs` generates `docs/reference/configuration.md`,
 //! `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check`

@@ -1,11 +1,14 @@
 //! Exposes the parsers of untrusted input to the `oxetcd-fuzz` crate. This module is not part of
 //! the public API.
 
+use crate::accounting::owner::Owner;
+use crate::call::headers;
+use crate::http2::frames;
 use crate::member_api::{Caller, MemberApi};
-use crate::messages::{MessageReader, ReadError};
-use crate::methods::{Kind, Service};
+use crate::messages::gzip;
+use crate::messages::reader::{MessageReader, ReadError};
 use crate::services::Services;
-use crate::{dispatch, frames, gzip};
+use crate::services::methods::{Kind, Service, find};
 use api::wire::DecodeError;
 use bytes::Bytes;
 use http::HeaderValue;
@@ -18,7 +21,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tonic::Status;
 
-pub use crate::serve::serve_one;
+pub use crate::connection::serve::serve_one;
 
 /// An HTTP body whose chunks are all immediately available.
 struct ReadyChunks(VecDeque<Bytes>);
@@ -47,8 +50,7 @@ pub fn messages(
     gzip: bool,
 ) -> Result<Vec<Bytes>, Status> {
     let chunks = body.chunks(chunk_len.max(1)).map(Bytes::copy_from_slice).collect();
-    let mut messages =
-        MessageReader::new(ReadyChunks(chunks), &crate::Owner::default(), limit, gzip);
+    let mut messages = MessageReader::new(ReadyChunks(chunks), &Owner::default(), limit, gzip);
     let mut cx = Context::from_waker(Waker::noop());
 
     let mut decoded = Vec::new();
@@ -91,7 +93,7 @@ pub fn frames(bytes: &[u8], chunk_len: usize) -> (usize, bool) {
 /// Returns what h2 receives when the client's frames arrive in chunks of `chunk` bytes, or `None`
 /// if they end the connection.
 pub fn filtered_frames(bytes: &[u8], chunk: usize) -> Option<Vec<u8>> {
-    let mut inbound = crate::inbound::Inbound::default();
+    let mut inbound = crate::http2::inbound::Inbound::default();
     let mut out = Vec::new();
 
     for input in bytes.chunks(chunk.max(1)) {
@@ -106,7 +108,7 @@ pub fn filtered_frames(bytes: &[u8], chunk: usize) -> Option<Vec<u8>> {
 
 /// Returns the estimated memory of an encoded Txn once it is decoded, in bytes.
 pub fn txn_footprint(message: &[u8]) -> usize {
-    crate::footprint::decoded_footprint("Txn", message)
+    crate::accounting::footprint::decoded_footprint("Txn", message)
 }
 
 /// Parses a `grpc-timeout` header.
@@ -114,7 +116,7 @@ pub fn txn_footprint(message: &[u8]) -> usize {
 /// # Errors
 /// Returns grpc-go's error message if the value is malformed.
 pub fn deadline(text: &HeaderValue) -> Result<Option<Duration>, String> {
-    dispatch::parse_grpc_timeout(Some(text))
+    headers::parse_grpc_timeout(Some(text))
 }
 
 /// Validates and normalizes a gRPC `content-type` header.
@@ -122,7 +124,7 @@ pub fn deadline(text: &HeaderValue) -> Result<Option<Duration>, String> {
 /// # Errors
 /// Returns grpc-go's status if the value is not a gRPC content type.
 pub fn content_type(text: &HeaderValue) -> Result<HeaderValue, Status> {
-    dispatch::grpc_content_type(Some(text))
+    headers::grpc_content_type(Some(text))
 }
 
 /// The result of decoding a request for a gRPC method.
@@ -153,7 +155,7 @@ pub fn request<M: MemberApi>(
     path: &str,
     bytes: Bytes,
 ) -> Result<Decoded, DecodeError> {
-    let Ok(method) = dispatch::find::<M>(path) else { return Ok(Decoded::Stream) };
+    let Ok(method) = find::<M>(path) else { return Ok(Decoded::Stream) };
     match &method.kind {
         Kind::Unary(codec) => {
             (codec.decode)(bytes).map(|request| Decoded::Request(Box::new(request)))

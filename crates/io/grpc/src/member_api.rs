@@ -1,13 +1,19 @@
 //! The interface through which the gRPC and HTTP handlers access the local member. The `etcd` crate
 //! implements it, and tests use fakes.
 
-use crate::spans::Span;
+use crate::accounting::memory::CallMemory;
+use crate::accounting::owner::Owner;
+use crate::observation::call_user::{CallUser, TokenUser};
+use crate::observation::clients::ClientRegistry;
+use crate::observation::spans::Span;
+use crate::observation::usage::UsageRecorder;
 use api::Identity;
-use api::pb::etcdserverpb as pb;
+use api::pb::{etcdserverpb as pb, oxetcdpb};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use member::access::Origin;
+use member::repair::Order;
 use member::{Outcome, Principal, Request};
 use metrics::MemberStats;
 use std::pin::Pin;
@@ -24,7 +30,7 @@ pub struct Caller {
     /// can be megabytes long and accompanies every message of a stream.
     pub token: Option<Arc<str>>,
     /// Receives the user of `token` when the member authenticates the call.
-    pub token_user: Option<Arc<crate::TokenUser>>,
+    pub token_user: Option<Arc<TokenUser>>,
     /// The common name of the verified client certificate, if `--client-cert-auth` is enabled. Not
     /// set for calls through the gRPC gateway, because those present the gateway's own certificate.
     /// It is a thin pointer to keep the call's future small.
@@ -42,7 +48,7 @@ pub struct Caller {
     /// Identifies the client's connection, for fair queuing. It is 0 for an internal call.
     pub connection: u32,
     /// The memory for running the request and for its response. Internal calls have none.
-    pub memory: Option<crate::memory::CallMemory>,
+    pub memory: Option<CallMemory>,
     /// Whether the response to a large Range may leave a rest for [`MemberApi::range_rest`]. A
     /// compressed response cannot, because its length is known only at its end.
     pub reads_ranges_in_parts: bool,
@@ -67,6 +73,12 @@ impl Caller {
     /// Returns whether the request releases what a Lock or Election call has acquired.
     pub fn is_release(&self) -> bool {
         matches!(self.method, "Unlock" | "Resign")
+    }
+
+    /// Returns what names the user of the call. A token overrides the certificate.
+    pub(crate) fn user(&self) -> Option<CallUser> {
+        let token = self.token_user.clone().map(CallUser::Token);
+        token.or_else(|| self.common_name.clone().map(CallUser::CommonName))
     }
 
     /// Returns the length of the token in bytes.
@@ -161,13 +173,13 @@ pub trait MemberApi: Send + Sync + 'static {
         request: pb::RangeRequest,
     ) -> ChunkStream<pb::RangeStreamResponse>;
     /// Reads the rest of a large `KV.Range` response as the transport sends it.
-    fn range_rest(&self, cursor: store::RangeCursor, owner: crate::Owner) -> ChunkStream<Bytes>;
+    fn range_rest(&self, cursor: store::RangeCursor, owner: Owner) -> ChunkStream<Bytes>;
 
     /// Serves `Maintenance.Snapshot`: the chunks of a database snapshot, followed by its digest.
     /// The responses have a header only to mark the snapshot as unconfirmed.
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse>;
     /// Opens a watch stream for `caller`. `client` names it in the list of lagging watchers.
-    fn watch(&self, caller: Caller, client: String, owner: crate::Owner) -> WatchStream;
+    fn watch(&self, caller: Caller, client: String, owner: Owner) -> WatchStream;
     /// Resolves the caller's credentials to a principal.
     fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Principal>;
     /// Completes with the reason once `principal` may no longer write `key`.
@@ -205,11 +217,57 @@ pub trait MemberApi: Send + Sync + 'static {
     /// Returns the cluster ID and the member ID, for response headers that the transport fills in.
     fn identity(&self) -> Identity;
     /// Returns the source of the Usage service, if the member has one.
-    fn usage(&self) -> Option<&dyn crate::UsageApi> {
+    fn usage(&self) -> Option<&dyn UsageApi> {
         None
     }
     /// Returns the source of the Recovery service, if the member has one.
-    fn recovery(&self) -> Option<&dyn crate::RecoveryApi> {
+    fn recovery(&self) -> Option<&dyn RecoveryApi> {
         None
+    }
+}
+
+/// What the Usage service needs from the member.
+pub trait UsageApi: Sync {
+    /// Returns the recorder that all network threads of the member share.
+    fn recorder(&self) -> &Arc<UsageRecorder>;
+    /// Returns the registry of the member's connections.
+    fn clients(&self) -> &Arc<ClientRegistry>;
+    /// Returns the user of a valid auth token.
+    fn user(&self, token: &str) -> Option<String>;
+    /// Checks that `caller` has the root role, and returns the header for the response.
+    fn check_admin(&self, caller: Caller) -> BoxFuture<'_, Result<pb::ResponseHeader, api::Error>>;
+    /// Returns the recent traffic, without a header.
+    fn activity(&self) -> BoxFuture<'_, Result<oxetcdpb::ActivityResponse, api::Error>>;
+    /// Checks that `caller`, or the login in `request`, has the root role, and inspects a member.
+    fn inspect(
+        &self,
+        caller: Caller,
+        request: oxetcdpb::InspectRequest,
+    ) -> BoxFuture<'_, Result<oxetcdpb::Inspection, api::Error>>;
+    /// Returns the limits and their use, without a header.
+    fn limits(&self) -> BoxFuture<'_, Result<oxetcdpb::LimitsResponse, api::Error>>;
+    /// Returns the stored bytes under a prefix.
+    fn prefix_sizes(
+        &self,
+        request: oxetcdpb::SizeRequest,
+    ) -> BoxFuture<'_, Result<oxetcdpb::SizeResponse, api::Error>>;
+}
+
+/// What the Recovery service needs from the member.
+pub trait RecoveryApi: Sync {
+    /// Checks that the user of `login`, or else `caller`, has the root role. Then gives the member
+    /// `order` if there is one, and returns its assessment.
+    fn recover(
+        &self,
+        caller: Caller,
+        login: Option<oxetcdpb::Login>,
+        order: Option<Order>,
+    ) -> BoxFuture<'_, Result<oxetcdpb::Assessment, api::Error>>;
+}
+
+/// Completes once `visibility` has the `wanted` value. A member that has stopped never has.
+pub(crate) async fn until_visibility(visibility: &mut watch::Receiver<bool>, wanted: bool) {
+    if visibility.wait_for(|is_visible| *is_visible == wanted).await.is_err() {
+        std::future::pending::<()>().await;
     }
 }

@@ -1,20 +1,28 @@
 //! End-to-end tests of calls over in-memory HTTP/2. The expected codes and messages are those that
 //! Go etcd v3.7.1 returned for the same bytes.
 
-use super::*;
-use crate::dispatch::{ConnectionHandler, ConnectionInfo};
-use crate::member_api::{ChunkStream, WatchOutput, WatchStream};
-use crate::methods::Access;
-use crate::serve::{Diagnostics, Limits, Protocols};
+use crate::accounting::connection_info::ConnectionInfo;
+use crate::accounting::owner::Owner;
+use crate::call::dispatch::ConnectionHandler;
+use crate::call::future::Call;
+use crate::call::settings::{Diagnostics, Limits, Protocols};
+use crate::call::state::ServerState;
+use crate::member_api::{
+    Caller, ChunkStream, MemberApi, ResponseReceiver, WatchOutput, WatchStream,
+};
+use crate::messages::response_body::Body;
 use crate::services::Services;
+use crate::services::methods::Access;
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, Identity, MemberId};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use h2::client::{ResponseFuture, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use member::Principal;
 use member::{Request, Response as MemberResponse};
 use prost::Message as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -66,7 +74,7 @@ impl MemberApi for FakeMember {
         Box::pin(futures_util::stream::empty())
     }
 
-    fn range_rest(&self, _: store::RangeCursor, _: crate::Owner) -> ChunkStream<Bytes> {
+    fn range_rest(&self, _: store::RangeCursor, _: Owner) -> ChunkStream<Bytes> {
         unreachable!("this member returns whole ranges")
     }
 
@@ -74,7 +82,7 @@ impl MemberApi for FakeMember {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
-    fn watch(&self, _: Caller, _: String, _: crate::Owner) -> WatchStream {
+    fn watch(&self, _: Caller, _: String, _: Owner) -> WatchStream {
         let (requests, mut incoming) = mpsc::channel(1);
         let (out, responses) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -256,7 +264,7 @@ async fn read_result(response: ResponseFuture) -> CallResult {
 }
 
 fn framed(message: &(impl prost::Message + 'static)) -> Vec<u8> {
-    crate::response_body::frame(message, false).unwrap().into()
+    crate::messages::response_body::frame(message, false).unwrap().into()
 }
 
 fn key(length: usize) -> Vec<u8> {
@@ -380,7 +388,7 @@ async fn malformed_requests_return_grpc_go_errors() {
 async fn compressed_request_gets_compressed_response() {
     let server = Server::start().await;
     let gzip = [("grpc-encoding", "gzip")];
-    let request = crate::response_body::frame(
+    let request = crate::messages::response_body::frame(
         &pb::RangeRequest { key: vec![0; 900].into(), ..Default::default() },
         true,
     );
@@ -391,7 +399,7 @@ async fn compressed_request_gets_compressed_response() {
             (result.code.as_str(), result.encoding.as_deref(), result.data[0]),
             ("0", Some("gzip"), 1)
         );
-        let plain = crate::gzip::inflate(&result.data[5..], 100).unwrap();
+        let plain = crate::messages::gzip::inflate(&result.data[5..], 100).unwrap();
         assert_eq!(pb::RangeResponse::decode(plain).unwrap().count, 900);
     }
 
@@ -569,7 +577,7 @@ async fn unknown_methods_return_grpc_go_errors() {
 /// handlers skipped authorization.
 #[test]
 fn every_method_except_health_requires_authorization() {
-    for service in crate::methods::Service::<FakeMember>::ALL {
+    for service in crate::services::methods::Service::<FakeMember>::ALL {
         for method in service.methods {
             let expected = match service.name {
                 "grpc.health.v1.Health" => Access::Open,

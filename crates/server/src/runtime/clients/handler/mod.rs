@@ -332,7 +332,7 @@ impl Handler {
             tokio::select! {
                 outcome = tracker.run(login::login(&handler, &request)) => {
                     if matches!(outcome, Err(api::Error::AuthFailed)) {
-                        handler.shared.clients.record_login(&caller, request.name);
+                        handler.shared.clients.record_login(caller.connection, caller.origin.as_deref(), request.name);
                     }
                     let _ = out.send(outcome);
                 }

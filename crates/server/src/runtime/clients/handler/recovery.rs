@@ -44,7 +44,7 @@ impl Handler {
 
         let verified = tracker.run(login::verify_locally(self, login)).await;
         if matches!(verified, Err(Error::AuthFailed)) {
-            self.shared.clients.record_login(caller, name);
+            self.shared.clients.record_login(caller.connection, caller.origin.as_deref(), name);
         }
         verified
     }
