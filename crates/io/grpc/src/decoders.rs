@@ -1,8 +1,14 @@
 //! Exposes the parsers of untrusted input to the `oxetcd-fuzz` crate. This module is not part of
 //! the public API.
 
+use crate::accounting::connection_info::ConnectionInfo;
 use crate::accounting::owner::Owner;
+use crate::call::dispatch::ConnectionHandler;
 use crate::call::headers;
+use crate::call::settings::{Diagnostics, Limits, Protocols};
+use crate::call::state::{HttpHandler, ServerState};
+use crate::connection::policy::PolicyStream;
+use crate::connection::serve::builder;
 use crate::http2::frames;
 use crate::member_api::{Caller, MemberApi};
 use crate::messages::gzip;
@@ -13,15 +19,16 @@ use api::wire::DecodeError;
 use bytes::Bytes;
 use http::HeaderValue;
 use http_body::{Body, Frame};
+use hyper_util::rt::TokioIo;
 use member::Request;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
 use tonic::Status;
-
-pub use crate::connection::serve::serve_one;
 
 /// An HTTP body whose chunks are all immediately available.
 struct ReadyChunks(VecDeque<Bytes>);
@@ -155,7 +162,7 @@ pub fn request<M: MemberApi>(
     path: &str,
     bytes: Bytes,
 ) -> Result<Decoded, DecodeError> {
-    let Ok(method) = find::<M>(path) else { return Ok(Decoded::Stream) };
+    let Ok((_, method)) = find::<M>(path) else { return Ok(Decoded::Stream) };
     match &method.kind {
         Kind::Unary(codec) => {
             (codec.decode)(bytes).map(|request| Decoded::Request(Box::new(request)))
@@ -166,4 +173,35 @@ pub fn request<M: MemberApi>(
         }
         Kind::ServerStreaming(_) | Kind::BidiStreaming(_) => Ok(Decoded::Stream),
     }
+}
+
+/// Serves one connection until it closes.
+///
+/// # Errors
+/// Returns the error that ended the connection.
+pub async fn serve_one<M, S>(
+    stream: S,
+    member: Arc<M>,
+    limits: Limits,
+    http: HttpHandler<M>,
+) -> Result<(), String>
+where
+    M: MemberApi,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let (_running, stop) = watch::channel(false);
+    let diagnostics = Diagnostics::default();
+    let state = ServerState { services: Services { member }, limits, diagnostics, http, stop };
+
+    let (stream, cork) = tls::cork(stream);
+    let stream = PolicyStream::new(stream, Some(limits.min_client_ping_interval()), None);
+    let handler = ConnectionHandler {
+        server: Arc::new(state),
+        protocols: Protocols::All,
+        conn: ConnectionInfo { owner: stream.owner(), ..ConnectionInfo::default() },
+    };
+
+    let builder = builder(&limits);
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), handler);
+    cork.drive(connection.into_owned()).await.map_err(|e| e.to_string())
 }

@@ -7,7 +7,6 @@ use crate::observation::call_user::{CallUser, TokenUser};
 use crate::observation::clients::ClientRegistry;
 use crate::observation::spans::Span;
 use crate::observation::usage::UsageRecorder;
-use api::Identity;
 use api::pb::{etcdserverpb as pb, oxetcdpb};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -214,8 +213,6 @@ pub trait MemberApi: Send + Sync + 'static {
     fn probe(&self, serializable: bool) -> ResponseReceiver;
     /// Returns the current values of the member's gauges for the metrics endpoint.
     fn stats(&self) -> MemberStats;
-    /// Returns the cluster ID and the member ID, for response headers that the transport fills in.
-    fn identity(&self) -> Identity;
     /// Returns the source of the Usage service, if the member has one.
     fn usage(&self) -> Option<&dyn UsageApi> {
         None

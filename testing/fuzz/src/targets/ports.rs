@@ -5,7 +5,7 @@ use super::{EMPTY, checked_ok};
 use crate::Target;
 use api::pb::etcdserverpb as pb;
 use api::raft::Message;
-use api::{ClusterId, Identity, LeaseId, MemberId, Revision, Term};
+use api::{ClusterId, LeaseId, MemberId, Revision, Term};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, Limits, MemberApi, ResponseReceiver, WatchStream, decoders};
@@ -152,10 +152,6 @@ impl MemberApi for StubMember {
 
     fn stats(&self) -> metrics::MemberStats {
         Default::default()
-    }
-
-    fn identity(&self) -> Identity {
-        Identity { member_id: MemberId(7), cluster_id: ClusterId(1) }
     }
 }
 

@@ -50,7 +50,8 @@ impl CallContext {
 
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let credentials = text("token").or(text("authorization"));
-        let token = credentials.map(grpc::bare_token).filter(|token| !token.is_empty());
+        let token =
+            credentials.map(grpc::bare_token).filter(|token| !token.is_empty()).map(str::to_owned);
         let leader_required = text("hasleader") == Some("true");
 
         let owner = Owner::of(request);

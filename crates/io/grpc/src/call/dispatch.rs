@@ -17,7 +17,7 @@ use crate::observation::call_user::TokenUser;
 use crate::observation::header_log;
 use crate::observation::slow_log::LogRecord;
 use crate::observation::usage::{UsageMeter, client_name};
-use crate::services::methods::{Kind, Method, find_indexed};
+use crate::services::methods::{Kind, Method, find};
 use crate::status::status;
 use http::header::{CONNECTION, CONTENT_TYPE};
 use http::{HeaderValue, Request, Response, StatusCode};
@@ -80,7 +80,7 @@ fn dispatch<M: MemberApi>(
         let mut response = Response::new(Body::Empty);
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         response.headers_mut().insert(CONNECTION, CLOSE);
-        return Call::ready(response);
+        return Call::Ready(Some(response));
     }
 
     if is_http1 || !is_grpc {
@@ -107,7 +107,7 @@ fn serve_http<M: MemberApi>(
     let is_scrape = request.uri().path() == "/metrics";
     let pending = (server.http)(server.clone(), protocols, conn.clone(), request);
 
-    Call::boxed(Box::pin(async move {
+    Call::Boxed(Box::pin(async move {
         let mut response = pending.await;
 
         // A longer response may not fit in the socket's buffer, and must not be cut off.
@@ -151,13 +151,17 @@ pub(crate) fn grpc<M: MemberApi, B>(
     let content_type = match grpc_content_type(fields.content_type) {
         Ok(content_type) => content_type,
         Err(err) => {
-            return Call::ready(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, GRPC, &err));
+            return Call::Ready(Some(error_response(
+                StatusCode::UNSUPPORTED_MEDIA_TYPE,
+                GRPC,
+                &err,
+            )));
         }
     };
 
     match admit(server, conn, &request, &fields) {
         Ok(call) => start_call(server, conn, content_type, call, requests(request.into_body())),
-        Err((code, err)) => Call::ready(error_response(code, content_type, &err)),
+        Err((code, err)) => Call::Ready(Some(error_response(code, content_type, &err))),
     }
 }
 
@@ -193,7 +197,7 @@ fn admit<M: MemberApi, B>(
     // grpc-go treats a query string as part of the method name.
     let path = request.uri().path_and_query().map_or("", |path| path.as_str());
     let with_http_ok = |err| (StatusCode::OK, err);
-    let (index, method) = find_indexed(path).map_err(with_http_ok)?;
+    let (index, method) = find(path).map_err(with_http_ok)?;
 
     let mut call_metrics = CallMetrics::begin(index);
     metrics::count_client_version(method.kind.is_stream(), fields.version.and_then(text));
@@ -286,15 +290,15 @@ fn start_call<M: MemberApi>(
         MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);
 
     if let Kind::BidiStreaming(stream) = &method.kind {
-        let reservation = Reservation::new(&conn.owner);
-        let options = StreamOptions { gzip, cancellation, reservation, memory, call_metrics };
+        let _request_memory = Reservation::new(&conn.owner);
+        let options = StreamOptions { gzip, cancellation, _request_memory, memory, call_metrics };
         let body = stream(&server.services, caller, messages, options);
-        return Call::streaming(ok_response(content_type, gzip, body));
+        return Call::Streaming(Some(ok_response(content_type, gzip, body)));
     }
 
     let step = Step::Reading { caller, first: None };
     let log_record = LogRecord::new(conn.remote.clone());
-    Call::active(ActiveCall {
+    Call::Active(ActiveCall {
         server: server.clone(),
         method,
         content_type,

@@ -12,7 +12,6 @@
 
 use crate::accounting::footprint::decoded_footprint;
 use crate::accounting::memory::{CallMemory, Reservation};
-use crate::accounting::owner::Owner;
 use crate::call::state::{HttpFuture, ServerState};
 use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::messages::cancellation::Cancellation;
@@ -23,7 +22,6 @@ use crate::messages::response_body::{
 use crate::observation::call_metrics::CallMetrics;
 use crate::observation::request_duration::{counts_as_success, is_rejected_early, kind_of};
 use crate::observation::slow_log::LogRecord;
-use crate::services::Services;
 use crate::services::methods::{Kind, Method, ServiceFuture};
 use crate::status::{status, unexpected};
 use api::wire::DecodeError;
@@ -46,14 +44,12 @@ const END_TIMEOUT: Duration = Duration::from_millis(500);
 const YIELD_THRESHOLD: usize = 512 << 10;
 
 /// A future that resolves to the HTTP response of one call.
-pub(crate) struct Call<M: MemberApi>(State<M>);
-
 #[expect(
     clippy::large_enum_variant,
     reason = "nearly every call uses the largest variant, so boxing it would add an allocation \
               per call"
 )]
-enum State<M: MemberApi> {
+pub(crate) enum Call<M: MemberApi> {
     /// The response is ready. `None` after the future has returned it.
     Ready(Option<Response<Body>>),
     /// A streaming response whose headers may have to wait for the first message.
@@ -94,32 +90,14 @@ pub(crate) enum Step {
     Ending(Option<Result<Body, Status>>, Option<Pin<Box<Sleep>>>),
 }
 
-impl<M: MemberApi> Call<M> {
-    pub fn ready(response: Response<Body>) -> Call<M> {
-        Call(State::Ready(Some(response)))
-    }
-
-    pub fn boxed(response: HttpFuture) -> Call<M> {
-        Call(State::Boxed(response))
-    }
-
-    pub fn streaming(response: Response<Body>) -> Call<M> {
-        Call(State::Streaming(Some(response)))
-    }
-
-    pub fn active(call: ActiveCall<M>) -> Call<M> {
-        Call(State::Active(call))
-    }
-}
-
 impl<M: MemberApi> Future for Call<M> {
     type Output = Result<Response<Body>, !>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        match &mut self.get_mut().0 {
-            State::Ready(response) => Poll::Ready(Ok(take_response(response))),
-            State::Boxed(response) => response.as_mut().poll(cx).map(Ok),
-            State::Streaming(response) => {
+        match self.get_mut() {
+            Call::Ready(response) => Poll::Ready(Ok(take_response(response))),
+            Call::Boxed(response) => response.as_mut().poll(cx).map(Ok),
+            Call::Streaming(response) => {
                 if let Some(Body::Stream(stream)) = response.as_mut().map(Response::body_mut)
                     && let Some(trailers) = ready!(stream.poll_headers(cx))
                 {
@@ -128,7 +106,7 @@ impl<M: MemberApi> Future for Call<M> {
                 Poll::Ready(Ok(take_response(response)))
             }
 
-            State::Active(call) => {
+            Call::Active(call) => {
                 let mut outcome = ready!(call.poll(cx));
                 if let Ok(body) = &mut outcome {
                     body.split_large();
@@ -165,7 +143,7 @@ impl<M: MemberApi> ActiveCall<M> {
         match outcome {
             Ok(body) => {
                 call_metrics.sent(1, body.message_bytes());
-                call_metrics.end(Code::Ok);
+                call_metrics.end(Code::Ok, "");
             }
             Err(err) => {
                 // Match Go etcd's message counters: an error from the service counts as a message,
@@ -223,9 +201,7 @@ impl<M: MemberApi> ActiveCall<M> {
                     let reservation = memory.lock().take();
 
                     self.note_member_response(&result);
-                    let owner = self.messages.owner();
-                    let body = encode(&self.server.services, owner, self.method, result, self.gzip);
-                    self.step = self.respond(body, reservation);
+                    self.step = self.respond(self.encode(result), reservation);
                 }
 
                 Step::AwaitingService(work) => {
@@ -295,14 +271,12 @@ impl<M: MemberApi> ActiveCall<M> {
             Kind::ServerStreaming(open) => {
                 let cancellation =
                     self.cancellation.take().expect("a streaming response is started only once");
-                let reservation = self.messages.take_reservation();
-                let call_metrics = self.call_metrics.take();
                 let options = StreamOptions {
                     gzip: self.gzip,
                     cancellation,
-                    reservation,
+                    _request_memory: self.messages.take_reservation(),
                     memory: caller.memory.clone().unwrap_or_default(),
-                    call_metrics,
+                    call_metrics: self.call_metrics.take(),
                 };
 
                 return open(services, caller, message, options)
@@ -342,6 +316,23 @@ impl<M: MemberApi> ActiveCall<M> {
         Step::AwaitingMember(self.server.services.call(caller, request), memory)
     }
 
+    fn encode(&self, result: Result<member::Response, api::Error>) -> Result<Body, Status> {
+        let response = result.map_err(|e| status(&e))?;
+
+        if let member::Response::LargeRange(range) = response {
+            let rest = range.rest.map(|cursor| {
+                let owner = self.messages.owner().clone();
+                (cursor.bytes_left(), self.server.services.member.range_rest(cursor, owner))
+            });
+            return Body::from_encoded(range.first, rest, self.gzip);
+        }
+
+        match &self.method.kind {
+            Kind::Unary(codec) => (codec.encode)(response, self.gzip),
+            _ => Err(unexpected(&response)),
+        }
+    }
+
     fn yield_after(&self, bytes: usize) {
         if bytes > YIELD_THRESHOLD {
             self.messages.owner().yield_thread();
@@ -365,28 +356,6 @@ impl<M: MemberApi> Drop for ActiveCall<M> {
         if let Step::AwaitingMember(_, memory) = &self.step {
             memory.keep_request(self.messages.take_reservation());
         }
-    }
-}
-
-fn encode<M: MemberApi>(
-    services: &Services<M>,
-    owner: &Owner,
-    method: &Method<M>,
-    result: Result<member::Response, api::Error>,
-    gzip: bool,
-) -> Result<Body, Status> {
-    let response = result.map_err(|e| status(&e))?;
-
-    if let member::Response::LargeRange(range) = response {
-        let rest = range
-            .rest
-            .map(|cursor| (cursor.bytes_left(), services.member.range_rest(cursor, owner.clone())));
-        return Body::from_encoded(range.first, rest, gzip);
-    }
-
-    match &method.kind {
-        Kind::Unary(codec) => (codec.encode)(response, gzip),
-        _ => Err(unexpected(&response)),
     }
 }
 

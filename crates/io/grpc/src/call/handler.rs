@@ -48,7 +48,7 @@ impl<M: MemberApi> ServerState<M> {
 
     /// Returns the type of the method `/service/method`, or `None` if it is unknown.
     pub fn method_type(&self, path: &str) -> Option<MethodType> {
-        let method = methods::find::<M>(path).ok()?;
+        let (_, method) = methods::find::<M>(path).ok()?;
         Some(match method.kind {
             Kind::Unary(_) | Kind::UnaryService(_) => MethodType::Unary,
             Kind::ServerStreaming(_) => MethodType::ServerStreaming,

@@ -89,17 +89,13 @@ impl GrpcHeaders<'_> {
         let token = self
             .token
             .or(self.authorization)
-            .map(|v| strip_bearer(text(v).unwrap_or_default()).into());
+            .map(|v| bare_token(text(v).unwrap_or_default()).into());
         Caller { token, ..Caller::default() }
     }
 }
 
 /// Returns the token without its optional `Bearer ` prefix.
-pub fn bare_token(text: &str) -> String {
-    strip_bearer(text).to_owned()
-}
-
-fn strip_bearer(text: &str) -> &str {
+pub fn bare_token(text: &str) -> &str {
     text.strip_prefix("Bearer ").unwrap_or(text)
 }
 

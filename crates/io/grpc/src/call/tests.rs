@@ -14,7 +14,6 @@ use crate::messages::response_body::Body;
 use crate::services::Services;
 use crate::services::methods::Access;
 use api::pb::etcdserverpb as pb;
-use api::{ClusterId, Identity, MemberId};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use h2::client::{ResponseFuture, SendRequest};
@@ -139,10 +138,6 @@ impl MemberApi for FakeMember {
 
     fn stats(&self) -> metrics::MemberStats {
         Default::default()
-    }
-
-    fn identity(&self) -> Identity {
-        Identity { member_id: MemberId(1), cluster_id: ClusterId(2) }
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! hyper passes each request to `call`, or in a proxy to a [`relay::Relay`].
 
-mod policy;
+pub(crate) mod policy;
 pub(crate) mod relay;
 pub(crate) mod secure;
 pub(crate) mod serve;

@@ -130,31 +130,25 @@ pub async fn relay(
     limits: Limits,
     relay: impl Relay,
 ) {
-    let builder = Arc::new(builder(&limits));
+    let builder = builder(&limits);
     let handshakes = tls::HandshakeLimiter::without_eviction();
+    let server = Arc::new(Server { builder, handshakes, limits, relay });
 
     while let Some(connection) = connections.recv().await {
-        let server = Server {
-            builder: builder.clone(),
-            handshakes: handshakes.clone(),
-            limits,
-            relay: relay.clone(),
-        };
-
         let activity = connection.slot.activity.clone();
-        activity.spawn(server.serve_connection(connection));
+        activity.spawn(server.clone().serve_connection(connection));
     }
 }
 
 struct Server<R> {
-    builder: Arc<auto::Builder<TokioExecutor>>,
+    builder: auto::Builder<TokioExecutor>,
     handshakes: tls::HandshakeLimiter,
     limits: Limits,
     relay: R,
 }
 
 impl<R: Relay> Server<R> {
-    async fn serve_connection(self, connection: Connection) {
+    async fn serve_connection(self: Arc<Self>, connection: Connection) {
         let Connection { stream, security, slot, mut memory, .. } = connection;
         let owner = memory.owner().clone();
         let secured = tokio::select! {
@@ -169,7 +163,7 @@ impl<R: Relay> Server<R> {
         let (stream, cork) = tls::cork(secured.io);
         let stream = PolicyStream::new(stream, min_time, remote).admitted(slot, memory);
 
-        let relay = self.relay;
+        let relay = self.relay.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
             // The handler does the same for other requests, once their body begins.
             if request.body().is_end_stream() {

@@ -3,6 +3,7 @@
 
 use crate::accounting::connection_info::ConnectionInfo;
 use crate::accounting::memory::{Purpose, Reservation};
+use crate::client_log::remote_text;
 use crate::connection::policy::PREFACE_TIMEOUT;
 use crate::connection::unready::Gate;
 use crate::observation::clients::ClientRegistry;
@@ -11,6 +12,7 @@ use member::access::Origin;
 use oxetcd_net::{BoxedIo, Io};
 use rustix::net::RecvFlags;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tls::{
     ClientChain, HandshakeLimiter, Hello, Rejected, ReverseLookup, Server, ServerStream,
@@ -96,9 +98,9 @@ pub(crate) trait Socket: Io + Sync {
     /// sending any.
     fn peek(&self) -> impl Future<Output = io::Result<Option<u8>>> + Send;
     /// Returns the client's address, or `None` for a Unix socket.
-    fn remote(&self) -> Option<std::net::SocketAddr>;
+    fn remote(&self) -> Option<SocketAddr>;
     /// Returns the local address, or `None` for a Unix socket.
-    fn local(&self) -> Option<std::net::SocketAddr>;
+    fn local(&self) -> Option<SocketAddr>;
 }
 
 impl Socket for TcpStream {
@@ -108,18 +110,18 @@ impl Socket for TcpStream {
         Ok((len > 0).then_some(first[0]))
     }
 
-    fn remote(&self) -> Option<std::net::SocketAddr> {
+    fn remote(&self) -> Option<SocketAddr> {
         self.peer_addr().ok().map(canonical)
     }
 
-    fn local(&self) -> Option<std::net::SocketAddr> {
+    fn local(&self) -> Option<SocketAddr> {
         self.local_addr().ok().map(canonical)
     }
 }
 
 /// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack listener, to IPv4.
-fn canonical(address: std::net::SocketAddr) -> std::net::SocketAddr {
-    std::net::SocketAddr::new(address.ip().to_canonical(), address.port())
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 impl Socket for UnixStream {
@@ -135,11 +137,11 @@ impl Socket for UnixStream {
         Ok((len > 0).then_some(first[0]))
     }
 
-    fn remote(&self) -> Option<std::net::SocketAddr> {
+    fn remote(&self) -> Option<SocketAddr> {
         None
     }
 
-    fn local(&self) -> Option<std::net::SocketAddr> {
+    fn local(&self) -> Option<SocketAddr> {
         None
     }
 }
@@ -268,8 +270,7 @@ impl TlsPolicy {
                     clients.record_handshake(remote, &rejected);
                 }
 
-                let remote = remote.map_or_else(|| "@".to_owned(), |address| address.to_string());
-                rejected.log("client", &remote);
+                rejected.log("client", &remote_text(remote));
                 if rejected.was_silent() {
                     metrics::Limit::SilentConnection.report();
                 }
@@ -303,7 +304,7 @@ impl TlsPolicy {
         &self,
         stream: &ServerStream<S>,
         names: Option<&tls::CertNames>,
-        remote: Option<std::net::SocketAddr>,
+        remote: Option<SocketAddr>,
     ) -> Result<ConnectionInfo, Rejected> {
         const SKIP_OPTION: &str =
             "client-transport-security.skip-client-san-verification in the configuration file";

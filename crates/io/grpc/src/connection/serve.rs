@@ -20,7 +20,6 @@ use oxetcd_net::{ConnectionLimit, Slot};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{mpsc, watch};
 
@@ -184,9 +183,9 @@ pub async fn serve<M: MemberApi>(
         http,
         stop: stop.clone(),
     };
-    let builders = Arc::new(Builders::new(&limits));
+    let builders = Builders::new(&limits);
     let handshakes = tls::HandshakeLimiter::without_eviction();
-    let server = Server { builders, state: Arc::new(state), handshakes };
+    let server = Arc::new(Server { builders, state: Arc::new(state), handshakes });
 
     loop {
         let connection = tokio::select! {
@@ -206,53 +205,12 @@ pub async fn serve<M: MemberApi>(
     }
 }
 
-/// Serves one connection until it closes.
-///
-/// # Errors
-/// Returns the error that ended the connection.
-pub async fn serve_one<M, S>(
-    stream: S,
-    member: Arc<M>,
-    limits: Limits,
-    http: HttpHandler<M>,
-) -> Result<(), String>
-where
-    M: MemberApi,
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (_running, stop) = watch::channel(false);
-    let diagnostics = Diagnostics::default();
-    let state = ServerState { services: Services { member }, limits, diagnostics, http, stop };
-
-    let (stream, cork) = tls::cork(stream);
-    let stream = PolicyStream::new(stream, Some(limits.min_client_ping_interval()), None);
-    let handler = ConnectionHandler {
-        server: Arc::new(state),
-        protocols: Protocols::All,
-        conn: ConnectionInfo { owner: stream.owner(), ..ConnectionInfo::default() },
-    };
-
-    let builder = builder(&limits);
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), handler);
-    cork.drive(connection.into_owned()).await.map_err(|e| e.to_string())
-}
-
 /// State shared by all connections of a network thread.
 struct Server<M> {
-    builders: Arc<Builders>,
+    builders: Builders,
     state: Arc<ServerState<M>>,
     /// Limits TLS handshakes.
     handshakes: tls::HandshakeLimiter,
-}
-
-impl<M> Clone for Server<M> {
-    fn clone(&self) -> Server<M> {
-        Server {
-            builders: self.builders.clone(),
-            state: self.state.clone(),
-            handshakes: self.handshakes.clone(),
-        }
-    }
 }
 
 /// Connection builders for mixed, gRPC-only and HTTP-only listeners. As in Go etcd, the gRPC-only
@@ -285,7 +243,7 @@ impl Builders {
 
 impl<M: MemberApi> Server<M> {
     /// Performs the TLS handshake, if any, and serves HTTP until the connection closes.
-    async fn serve_connection(self, connection: Connection, watcher: Watcher) {
+    async fn serve_connection(self: Arc<Self>, connection: Connection, watcher: Watcher) {
         let Connection { stream, protocols, security, slot, mut memory } = connection;
 
         let serves_grpc = matches!(protocols, Protocols::All | Protocols::Grpc);
@@ -337,7 +295,7 @@ impl<M: MemberApi> Server<M> {
         }
 
         let builder = self.builders.select(protocols, conn.is_encrypted);
-        let service = ConnectionHandler { server: self.state, protocols, conn };
+        let service = ConnectionHandler { server: self.state.clone(), protocols, conn };
         let io = TokioIo::new(stream);
 
         // hyper-util ignores `http1_only` and `http2_only` when upgrades are enabled. Only the

@@ -6,7 +6,7 @@
 //! [`DIAGNOSIS_WINDOW_BYTES`]. That grants no permission.
 
 use crate::call::settings::Protocols;
-use crate::http2::frames::{FRAME_HEADER_LEN, PREFACE};
+use crate::http2::frames::{Frame, PREFACE};
 use crate::member_api::until_visibility;
 use bytes::BufMut as _;
 use oxetcd_net::{BoxedIo, DIAGNOSIS_PROTOCOL, DIAGNOSIS_WINDOW_BYTES};
@@ -97,10 +97,8 @@ fn may_pass(received: &[u8]) -> bool {
     let Some(frame) = received.strip_prefix(PREFACE) else { return !PREFACE.starts_with(received) };
 
     // The first frame holds the client's settings.
-    let Some(([a, b, c, ..], rest)) = frame.split_first_chunk::<FRAME_HEADER_LEN>() else {
-        return false;
-    };
-    let len = u32::from_be_bytes([0, *a, *b, *c]) as usize;
+    let Some((header, rest)) = frame.split_first_chunk() else { return false };
+    let len = Frame::parse(header).len;
     let (settings, _) = rest.get(..len).unwrap_or_default().as_chunks::<6>();
     settings
         .iter()

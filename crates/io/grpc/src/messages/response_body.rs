@@ -379,7 +379,7 @@ pub(crate) struct StreamOptions {
     /// The conditions that terminate the stream early, such as its deadline.
     pub cancellation: Cancellation,
     /// The memory budget reserved for the request, which the stream may retain until it ends.
-    pub reservation: Reservation,
+    pub _request_memory: Reservation,
     /// The memory that the member has reserved for the next message, if any.
     pub memory: CallMemory,
     pub call_metrics: Option<CallMetrics>,
@@ -402,11 +402,7 @@ pub(crate) struct StreamEncoder<S, T> {
     /// Returns whether the stream has a request in flight whose response is expected soon.
     response_pending: fn(&S) -> bool,
     has_responded: bool,
-    gzip: bool,
-    cancellation: Cancellation,
-    _request_memory: Reservation,
-    memory: CallMemory,
-    call_metrics: Option<CallMetrics>,
+    options: StreamOptions,
 }
 
 /// Appends a length-prefixed message to the buffer, compressed with gzip if the flag is set.
@@ -457,10 +453,8 @@ where
         response_pending: fn(&S) -> bool,
         options: StreamOptions,
     ) -> Body {
-        let StreamOptions { gzip, cancellation, reservation, memory, call_metrics } = options;
-        let phase = Phase::Streaming(messages);
         Body::Stream(Box::new(StreamEncoder {
-            phase,
+            phase: Phase::Streaming(messages),
             append,
             data: Vec::new(),
             large_tail: Bytes::new(),
@@ -468,11 +462,7 @@ where
             sending: Bytes::new(),
             response_pending,
             has_responded: false,
-            gzip,
-            cancellation,
-            _request_memory: reservation,
-            memory,
-            call_metrics,
+            options,
         }))
     }
 
@@ -482,7 +472,9 @@ where
         let Phase::Streaming(messages) = &mut self.phase else { return Ok(()) };
 
         let buffers = (&mut self.data, &mut self.large_tail, self.last_batch_len);
-        if let Poll::Ready(status) = fill_batch(messages, self.append, buffers, self.gzip, cx) {
+        if let Poll::Ready(status) =
+            fill_batch(messages, self.append, buffers, self.options.gzip, cx)
+        {
             self.phase = Phase::Ended(status);
             return Ok(());
         }
@@ -493,7 +485,7 @@ where
         }
 
         let response_pending = (self.response_pending)(messages);
-        match self.cancellation.poll_stream(response_pending || !self.has_responded, cx) {
+        match self.options.cancellation.poll_stream(response_pending || !self.has_responded, cx) {
             Poll::Ready(status) => self.phase = Phase::Ended(status),
             Poll::Pending => return Err(NotReady { response_pending }),
         }
@@ -502,11 +494,10 @@ where
 
     /// Returns the trailers if the stream has ended, and records its status in the metrics.
     fn trailers(&mut self) -> Option<HeaderMap> {
-        if let (Phase::Ended(status), Some(call_metrics)) = (&self.phase, &mut self.call_metrics) {
-            match status.code() {
-                Code::Ok => call_metrics.end(Code::Ok),
-                _ => call_metrics.fail(status),
-            }
+        if let (Phase::Ended(status), Some(call_metrics)) =
+            (&self.phase, &mut self.options.call_metrics)
+        {
+            call_metrics.end(status.code(), status.message());
         }
 
         match std::mem::replace(&mut self.phase, Phase::Finished) {
@@ -549,7 +540,7 @@ where
 
         // Count a new batch in the metrics and against the memory budget, and start sending it.
         if !self.data.is_empty() {
-            if let Some(call_metrics) = &mut self.call_metrics {
+            if let Some(call_metrics) = &mut self.options.call_metrics {
                 let (messages, bytes) = count_messages(&self.data);
                 call_metrics.sent(messages, bytes);
             }
@@ -557,7 +548,7 @@ where
             // A full batch exceeds `BATCH_BYTES` by a part of its last message.
             self.last_batch_len = self.data.len().min(2 * BATCH_BYTES);
             let batch = std::mem::take(&mut self.data);
-            match self.memory.lock().take().cover(batch.into()) {
+            match self.options.memory.lock().take().cover(batch.into()) {
                 Ok(data) => self.sending = data,
                 Err(status) => {
                     self.phase = Phase::Ended(status);

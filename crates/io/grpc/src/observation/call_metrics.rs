@@ -80,15 +80,11 @@ impl CallMetrics {
 
     /// Records that the call ended with an error.
     pub fn fail(&mut self, err: &Status) {
-        self.finish(err.code(), err.message());
+        self.end(err.code(), err.message());
     }
 
-    /// Records that the call ended with `code` and no message.
-    pub fn end(&mut self, code: Code) {
-        self.finish(code, "");
-    }
-
-    fn finish(&mut self, code: Code, message: &str) {
+    /// Records that the call ended with `code` and `message`.
+    pub fn end(&mut self, code: Code, message: &str) {
         self.recorder.end(code);
 
         let span = self.observers.as_mut().and_then(|observers| observers.span.take());
@@ -100,6 +96,6 @@ impl CallMetrics {
 
 impl Drop for CallMetrics {
     fn drop(&mut self) {
-        self.end(Code::Cancelled);
+        self.end(Code::Cancelled, "");
     }
 }

@@ -50,7 +50,7 @@ impl Default for ResponseSummary {
 }
 
 /// The request and response statistics of a `request stats` line.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 struct RequestStats {
     request_count: i64,
     request_size: i64,
@@ -179,8 +179,8 @@ fn request_stats(method: &str, request: &Bytes, summary: ResponseSummary) -> Req
     }
 }
 
-/// Formats a Range, Put, DeleteRange or Txn request for the log. Returns `None` for other methods
-/// and invalid requests.
+/// Formats a Range, Put or DeleteRange request for the log. Returns `None` for other methods and
+/// invalid requests.
 fn format_request(method: &str, request: &Bytes) -> Option<String> {
     let text = match method {
         "/etcdserverpb.KV/Range" => {
@@ -192,9 +192,6 @@ fn format_request(method: &str, request: &Bytes) -> Option<String> {
         "/etcdserverpb.KV/DeleteRange" => {
             wire::decode::<pb::DeleteRangeRequest>(request.clone()).map(|r| delete_text(&r))
         }
-        "/etcdserverpb.KV/Txn" => {
-            wire::decode::<pb::TxnRequest>(request.clone()).map(|r| txn_text(&r))
-        }
         _ => return None,
     };
     text.ok()
@@ -203,12 +200,7 @@ fn format_request(method: &str, request: &Bytes) -> Option<String> {
 /// Returns the statistics of a transaction, counting only the branch that was executed.
 fn txn_stats(r: &pb::TxnRequest, summary: ResponseSummary) -> RequestStats {
     if summary == ResponseSummary::NONE {
-        return RequestStats {
-            request_count: 0,
-            request_size: 0,
-            response_count: 0,
-            content: String::new(),
-        };
+        return RequestStats::default();
     }
 
     let executed = if summary == ResponseSummary::txn(true) { &r.success } else { &r.failure };

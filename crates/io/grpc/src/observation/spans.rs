@@ -8,7 +8,6 @@ use crate::accounting::memory::{Account, Charge};
 use Attribute::{Bool, Int};
 use api::pb::etcdserverpb as pb;
 use member::Request;
-use parking_lot::Mutex;
 use pb::request_op::Request as Op;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -160,14 +159,8 @@ fn txn_span(parent: &dyn Span, r: &pb::TxnRequest) -> Box<dyn Span> {
 
 /// The spans of a sampled Watch stream. Each lasts from a watcher's create request until its
 /// cancellation.
-#[derive(Clone, Debug)]
-pub(crate) struct WatchSpans(Arc<Mutex<Watchers>>);
-
-/// The span of a watcher and its memory charge, or `None` if the memory budget was exhausted.
-type WatcherSpan = Option<(Box<dyn Span>, Charge)>;
-
 #[derive(Debug)]
-struct Watchers {
+pub(crate) struct WatchSpans {
     parent: Arc<dyn Span>,
     account: Account,
     /// Create requests without a response yet. The member responds to them in order.
@@ -175,15 +168,16 @@ struct Watchers {
     by_id: BTreeMap<i64, WatcherSpan>,
 }
 
+/// The span of a watcher and its memory charge, or `None` if the memory budget was exhausted.
+type WatcherSpan = Option<(Box<dyn Span>, Charge)>;
+
 impl WatchSpans {
     pub fn new(parent: Arc<dyn Span>, account: Account) -> WatchSpans {
-        let watchers =
-            Watchers { parent, account, creating: VecDeque::new(), by_id: BTreeMap::new() };
-        WatchSpans(Arc::new(Mutex::new(watchers)))
+        WatchSpans { parent, account, creating: VecDeque::new(), by_id: BTreeMap::new() }
     }
 
     /// Starts a span if `request` creates a watcher.
-    pub fn on_request(&self, request: &pb::WatchRequest) {
+    pub fn on_request(&mut self, request: &pb::WatchRequest) {
         let Some(pb::watch_request::RequestUnion::CreateRequest(r)) = &request.request_union else {
             return;
         };
@@ -199,25 +193,22 @@ impl WatchSpans {
             ("fragment", Bool(r.fragment)),
         ];
 
-        let Watchers { parent, account, creating, .. } = &mut *self.0.lock();
-        let span = match account.charge(SPAN_COST) {
-            Ok(charge) => Some((child(&**parent, "watch", attributes), charge)),
+        let span = match self.account.charge(SPAN_COST) {
+            Ok(charge) => Some((child(&*self.parent, "watch", attributes), charge)),
             Err(_) => None,
         };
-        creating.push_back(span);
+        self.creating.push_back(span);
     }
 
     /// Ends the span of a watcher that was refused or canceled.
-    pub fn on_response(&self, response: &pb::WatchResponse) {
-        let Watchers { creating, by_id, .. } = &mut *self.0.lock();
-
+    pub fn on_response(&mut self, response: &pb::WatchResponse) {
         if response.created {
-            let span = creating.pop_front().flatten();
+            let span = self.creating.pop_front().flatten();
             if !response.canceled {
-                by_id.insert(response.watch_id, span);
+                self.by_id.insert(response.watch_id, span);
             }
         } else if response.canceled {
-            by_id.remove(&response.watch_id);
+            self.by_id.remove(&response.watch_id);
         }
     }
 }

@@ -90,11 +90,15 @@ impl<M: MemberApi> Method<M> {
     }
 }
 
-/// Defines a unary method whose `Request` and `Response` variants have the same name as the method.
+/// Defines a unary method whose `Request` and `Response` variants are `$name`. The method has
+/// the same name, unless another is given first.
 macro_rules! unary {
     ($name:ident, $request:ident) => {
+        unary!(stringify!($name), $name, $request)
+    };
+    ($method:expr, $name:ident, $request:ident) => {
         Method::new(
-            stringify!($name),
+            $method,
             Access::Table,
             Kind::Unary(UnaryCodec {
                 decode: |bytes| wire::decode::<pb::$request>(bytes).map(Request::$name),
@@ -193,17 +197,7 @@ impl<M: MemberApi> Service<M> {
         unary!(Status, StatusRequest).allow_on_learner(),
         unary!(Defragment, DefragmentRequest),
         unary!(Hash, HashRequest),
-        Method::new(
-            "HashKV",
-            Access::Table,
-            Kind::Unary(UnaryCodec {
-                decode: |bytes| wire::decode(bytes).map(Request::HashKv),
-                encode: |response, gzip| match response {
-                    Response::HashKv(response) => Body::encode(&response, gzip),
-                    other => Err(unexpected(&other)),
-                },
-            }),
-        ),
+        unary!("HashKV", HashKv, HashKvRequest),
         unary!(MoveLeader, MoveLeaderRequest),
         unary!(Downgrade, DowngradeRequest),
         Method::new("Snapshot", Access::Table, server_streaming!(pb::SnapshotRequest, snapshot))
@@ -284,16 +278,9 @@ impl<M: MemberApi> Service<M> {
     ];
 }
 
-/// Looks up the gRPC method for the path `/service/method`.
-pub(crate) fn find<M: MemberApi>(path: &str) -> Result<&'static Method<M>, Status> {
-    find_indexed(path).map(|(_, method)| method)
-}
-
-/// Looks up the gRPC method for `path`, and also returns its index among the methods of all
-/// services.
-pub(crate) fn find_indexed<M: MemberApi>(
-    path: &str,
-) -> Result<(usize, &'static Method<M>), Status> {
+/// Looks up the gRPC method for the path `/service/method`, and also returns its index among the
+/// methods of all services.
+pub(crate) fn find<M: MemberApi>(path: &str) -> Result<(usize, &'static Method<M>), Status> {
     let name = path.strip_prefix('/').unwrap_or(path).rsplit_once('/');
     let Some((service, method)) = name else {
         return Err(Status::unimplemented(format!("malformed method name: {path:?}")));
@@ -325,7 +312,7 @@ mod tests {
         assert_eq!(metrics::methods().iter().map(|m| m.path()).collect::<Vec<_>>(), names);
 
         for (index, name) in names.iter().enumerate() {
-            let (found, method) = find_indexed::<FakeMember>(name).unwrap();
+            let (found, method) = find::<FakeMember>(name).unwrap();
             assert_eq!(found, index);
             let kind = match method.kind {
                 Kind::Unary(_) | Kind::UnaryService(_) => "unary",

@@ -1,6 +1,6 @@
 //! Serves `Watch.Watch`: forwards a stream's requests to the member, and encodes its responses.
 
-use crate::accounting::memory::{Account, Purpose, Reservation};
+use crate::accounting::memory::{Purpose, Reservation};
 use crate::accounting::owner::Owner;
 use crate::member_api::{Caller, MemberApi, WatchOutput};
 use crate::messages::reader::{MessageReader, PREFIX_LEN, malformed, read_error_status};
@@ -8,7 +8,6 @@ use crate::messages::response_body::{
     BATCH_BYTES, Body, CHUNK_SIZE, StreamEncoder, StreamOptions, append, append_chunks,
     append_partial,
 };
-use crate::observation::spans::WatchSpans;
 use crate::services::watch_ledger::WatchLedger;
 use crate::services::{Services, count_failure};
 use crate::status::status;
@@ -47,16 +46,12 @@ pub fn take_watch_backlog_progress() -> bool {
 
 impl<M: MemberApi> Services<M> {
     pub fn watch(&self, caller: Caller, requests: MessageReader, options: StreamOptions) -> Body {
-        let spans = caller
-            .span
-            .clone()
-            .map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
+        let ledger = WatchLedger::new(requests.owner(), caller.span.clone());
         let client = options.call_metrics.as_ref().and_then(|call| call.client());
         let client = client.unwrap_or_default().to_owned();
         let stream = self.member.watch(caller, client, requests.owner().clone());
 
         let (failed, failure) = oneshot::channel();
-        let ledger = WatchLedger::new(requests.owner());
         let responses = WatchResponseStream::new(
             stream.responses,
             stream.taken,
@@ -67,14 +62,9 @@ impl<M: MemberApi> Services<M> {
 
         // Read requests in a separate task, so that they are processed even while the client is not
         // reading responses.
-        tokio::spawn(forward(requests, stream.requests, failed, ledger, spans.clone()));
+        tokio::spawn(forward(requests, stream.requests, failed, ledger));
 
-        StreamEncoder::with_encoder(
-            responses.traced(spans),
-            ResponseBatch::append,
-            |_| false,
-            options,
-        )
+        StreamEncoder::with_encoder(responses, ResponseBatch::append, |_| false, options)
     }
 }
 
@@ -97,7 +87,6 @@ struct WatchResponseStream {
     /// merely half-closed.
     failed: Option<oneshot::Receiver<Status>>,
     ledger: WatchLedger,
-    spans: Option<WatchSpans>,
     ended: bool,
     /// Runs from the loss of a permission until the stream ends.
     denial: Option<Pin<Box<Sleep>>>,
@@ -233,15 +222,9 @@ impl WatchResponseStream {
             reserving: None,
             failed: Some(failed),
             ledger,
-            spans: None,
             ended: false,
             denial: None,
         }
-    }
-
-    /// Reports responses to `spans`, which must also be passed to [`forward`].
-    pub fn traced(self, spans: Option<WatchSpans>) -> WatchResponseStream {
-        WatchResponseStream { spans, ..self }
     }
 
     /// Reserves memory for encoding large events, or begins to wait for it. The streams that share
@@ -292,6 +275,63 @@ impl WatchResponseStream {
         self.failed = None;
         result.ok()
     }
+
+    /// Polls for the next responses. An error ends the stream.
+    fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Result<ResponseBatch, Status>> {
+        if let Some(err) = self.poll_failed(cx) {
+            return Poll::Ready(Err(err));
+        }
+
+        let (responses, count) = loop {
+            if let Some(delay) = &mut self.denial {
+                ready!(delay.as_mut().poll(cx));
+                let message = api::Error::PermissionDenied.message();
+                return Poll::Ready(Err(Status::unavailable(message)));
+            }
+            ready!(self.poll_reserved(cx))?;
+            if let Some(batch) = self.next_batch() {
+                if batch.burst.is_live && self.outbox.len() >= BACKLOG_ITEMS {
+                    HAS_SENT_BACKLOG.set(true);
+                }
+
+                let count = batch.watch_ids().len();
+                break (ResponseBatch::Burst(batch), count);
+            }
+
+            self.memory.set(Purpose::Transit, 0);
+            let Poll::Ready(output) = self.outbox.poll_recv(cx) else {
+                self.ledger.on_outbox_empty();
+                return Poll::Pending;
+            };
+
+            match output {
+                Some(WatchOutput::Response(response)) => {
+                    self.ledger.on_response(&response);
+                    break (ResponseBatch::One(*response), 1);
+                }
+                Some(WatchOutput::Burst(burst)) => {
+                    self.reserve(&burst);
+                    self.burst = Some(BurstResponses { burst, sent: 0 })
+                }
+                Some(WatchOutput::Revoked(api::Error::PermissionDenied)) => {
+                    self.denial = Some(Box::pin(sleep(DENIAL_DELAY)));
+                }
+                Some(WatchOutput::Revoked(err)) => {
+                    // On Unavailable, clientv3 authenticates again and resumes its watchers, or
+                    // reports why it cannot.
+                    return Poll::Ready(Err(Status::unavailable(err.message())));
+                }
+                None => {
+                    // The member is stopping. Unavailable makes clients resume on another member,
+                    // whereas Canceled would close clientv3's watchers permanently.
+                    return Poll::Ready(Err(status(&api::Error::Stopped)));
+                }
+            }
+        };
+
+        self.sending = count;
+        Poll::Ready(Ok(responses))
+    }
 }
 
 impl Stream for WatchResponseStream {
@@ -304,69 +344,10 @@ impl Stream for WatchResponseStream {
         if this.ended {
             return Poll::Ready(None);
         }
-        if let Some(err) = this.poll_failed(cx) {
-            this.ended = true;
-            return Poll::Ready(Some(Err(err)));
-        }
 
-        let (responses, count) = loop {
-            if let Some(delay) = &mut this.denial {
-                ready!(delay.as_mut().poll(cx));
-                this.ended = true;
-                let message = api::Error::PermissionDenied.message();
-                return Poll::Ready(Some(Err(Status::unavailable(message))));
-            }
-            if let Err(err) = ready!(this.poll_reserved(cx)) {
-                this.ended = true;
-                return Poll::Ready(Some(Err(err)));
-            }
-            if let Some(batch) = this.next_batch() {
-                if batch.burst.is_live && this.outbox.len() >= BACKLOG_ITEMS {
-                    HAS_SENT_BACKLOG.set(true);
-                }
-
-                let count = batch.watch_ids().len();
-                break (ResponseBatch::Burst(batch), count);
-            }
-
-            this.memory.set(Purpose::Transit, 0);
-            let Poll::Ready(output) = this.outbox.poll_recv(cx) else {
-                this.ledger.on_outbox_empty();
-                return Poll::Pending;
-            };
-
-            match output {
-                Some(WatchOutput::Response(response)) => {
-                    this.ledger.on_response(&response);
-                    if let Some(spans) = &this.spans {
-                        spans.on_response(&response);
-                    }
-                    break (ResponseBatch::One(*response), 1);
-                }
-                Some(WatchOutput::Burst(burst)) => {
-                    this.reserve(&burst);
-                    this.burst = Some(BurstResponses { burst, sent: 0 })
-                }
-                Some(WatchOutput::Revoked(api::Error::PermissionDenied)) => {
-                    this.denial = Some(Box::pin(sleep(DENIAL_DELAY)));
-                }
-                Some(WatchOutput::Revoked(err)) => {
-                    this.ended = true;
-                    // On Unavailable, clientv3 authenticates again and resumes its watchers, or
-                    // reports why it cannot.
-                    return Poll::Ready(Some(Err(Status::unavailable(err.message()))));
-                }
-                None => {
-                    this.ended = true;
-                    // The member is stopping. Unavailable makes clients resume on another member,
-                    // whereas Canceled would close clientv3's watchers permanently.
-                    return Poll::Ready(Some(Err(status(&api::Error::Stopped))));
-                }
-            }
-        };
-
-        this.sending = count;
-        Poll::Ready(Some(Ok(responses)))
+        let result = ready!(this.poll_batch(cx));
+        this.ended = result.is_err();
+        Poll::Ready(Some(result))
     }
 }
 
@@ -377,7 +358,6 @@ async fn forward(
     requests: mpsc::Sender<Box<pb::WatchRequest>>,
     failed: oneshot::Sender<Status>,
     ledger: WatchLedger,
-    spans: Option<WatchSpans>,
 ) {
     let err = loop {
         let message = tokio::select! {
@@ -397,9 +377,6 @@ async fn forward(
 
         if let Err(err) = ledger.on_request(&request) {
             break err;
-        }
-        if let Some(spans) = &spans {
-            spans.on_request(&request);
         }
 
         tokio::select! {
@@ -427,7 +404,7 @@ mod tests {
         failed: oneshot::Receiver<Status>,
     ) -> WatchResponseStream {
         let owner = Owner::default();
-        WatchResponseStream::new(outbox, taken, failed, WatchLedger::new(&owner), &owner)
+        WatchResponseStream::new(outbox, taken, failed, WatchLedger::new(&owner, None), &owner)
     }
 
     #[tokio::test]

@@ -1,9 +1,10 @@
-//! Memory accounting for one Watch stream: its watchers, and the responses that its client has not
-//! read.
+//! What one Watch stream holds: the memory and the spans of its watchers, and the memory of the
+//! responses that its client has not read.
 
 use crate::accounting::footprint::watcher_footprint;
 use crate::accounting::memory::{Account, Charge};
 use crate::accounting::owner::Owner;
+use crate::observation::spans::{Span, WatchSpans};
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
 use pb::watch_request::RequestUnion;
@@ -21,10 +22,10 @@ const UNREAD_MAX: usize = 1100;
 
 /// The memory charged for one Watch stream's watchers and unread responses. Shared by the task that
 /// forwards the stream's requests and the body that sends its responses.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct WatchLedger(Arc<Mutex<Charges>>);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Charges {
     account: Account,
     /// Create requests without a response yet. The member responds to them in order.
@@ -35,10 +36,12 @@ struct Charges {
     /// stream's outbox was last empty.
     unread: Vec<Charge>,
     count: WatcherCount,
+    /// Set if the stream is sampled for tracing.
+    spans: Option<WatchSpans>,
 }
 
 /// One stream's part of its connection's number of watchers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct WatcherCount {
     connection: Owner,
     counted: u64,
@@ -58,13 +61,14 @@ impl Drop for WatcherCount {
 }
 
 impl WatchLedger {
-    pub fn new(owner: &Owner) -> WatchLedger {
+    pub fn new(owner: &Owner, span: Option<Arc<dyn Span>>) -> WatchLedger {
         let charges = Charges {
             account: Account::new(owner),
             creating: VecDeque::new(),
             watchers: BTreeMap::new(),
             unread: Vec::new(),
             count: WatcherCount { connection: owner.clone(), counted: 0 },
+            spans: span.map(|parent| WatchSpans::new(parent, Account::new(owner))),
         };
         WatchLedger(Arc::new(Mutex::new(charges)))
     }
@@ -74,7 +78,7 @@ impl WatchLedger {
     /// # Errors
     /// As [`Account::charge`].
     pub fn on_request(&self, request: &pb::WatchRequest) -> Result<(), Status> {
-        let Charges { account, creating, unread, .. } = &mut *self.0.lock();
+        let Charges { account, creating, unread, spans, .. } = &mut *self.0.lock();
 
         if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
             let charge = account.charge(watcher_footprint(create))?;
@@ -86,6 +90,9 @@ impl WatchLedger {
             unread.push(charge);
         }
 
+        if let Some(spans) = spans {
+            spans.on_request(request);
+        }
         Ok(())
     }
 
@@ -95,7 +102,7 @@ impl WatchLedger {
             return;
         }
 
-        let Charges { creating, watchers, count, .. } = &mut *self.0.lock();
+        let Charges { creating, watchers, count, spans, .. } = &mut *self.0.lock();
         if !response.created {
             watchers.remove(&response.watch_id);
         } else if let Some(charge) = creating.pop_front()
@@ -105,6 +112,9 @@ impl WatchLedger {
         }
 
         count.set(watchers.len());
+        if let Some(spans) = spans {
+            spans.on_response(response);
+        }
     }
 
     /// Releases the charges for unread responses.
@@ -120,7 +130,7 @@ mod tests {
     #[test]
     fn only_live_watchers_stay_charged_and_counted() {
         let owner = Owner::default();
-        let ledger = WatchLedger::new(&owner);
+        let ledger = WatchLedger::new(&owner, None);
         let create = pb::WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(Default::default())),
         };

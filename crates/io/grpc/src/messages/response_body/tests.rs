@@ -14,7 +14,7 @@ fn options(gzip: bool, cancellation: Cancellation) -> StreamOptions {
     StreamOptions {
         gzip,
         cancellation,
-        reservation: Reservation::default(),
+        _request_memory: Reservation::default(),
         memory: CallMemory::default(),
         call_metrics: None,
     }

@@ -580,10 +580,6 @@ impl grpc::MemberApi for Handler {
                 .collect(),
         }
     }
-
-    fn identity(&self) -> Identity {
-        self.identity
-    }
 }
 
 /// Returns whether Go etcd fails `request` after the request timeout.
