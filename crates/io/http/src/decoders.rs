@@ -2,6 +2,7 @@
 
 use crate::gateway;
 use bytes::Bytes;
+use prost_reflect::MessageDescriptor;
 
 /// Converts a JSON gateway request to its protobuf encoding, without the length prefix.
 ///
@@ -19,8 +20,24 @@ pub fn json_request(path: &str, json: &[u8]) -> Result<Bytes, String> {
 pub fn request_to_json(path: &str, message: &[u8]) -> Result<Vec<u8>, String> {
     let (kind, _) = gateway::method_descriptors(path).ok_or("no such method")?;
     let mut json = Vec::new();
-    gateway::encode_response(&kind, message, &mut json)?;
+    encode_response(&kind, message, &mut json)?;
     Ok(json)
+}
+
+/// Converts a complete protobuf message to JSON and appends it to `out`.
+///
+/// # Errors
+/// Fails if `message` does not match `descriptor`, which cannot happen for the server's own
+/// responses.
+pub(crate) fn encode_response(
+    descriptor: &MessageDescriptor,
+    message: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    let mut encoder = gateway::JsonEncoder::new(descriptor.clone(), message.len(), out);
+    encoder.convert(message, out)?;
+
+    if encoder.is_done() { Ok(()) } else { Err(format!("{} is malformed", descriptor.name())) }
 }
 
 /// Splits `body`, delivered in chunks of `chunk_len` bytes, into top-level JSON values.

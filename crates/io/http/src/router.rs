@@ -9,7 +9,7 @@ use crate::debug;
 use crate::gateway::{self, GatewayRequest, Source};
 use crate::util::{
     JSON, build_response, error, method_not_allowed, not_found, redirect, redirect_to_directory,
-    unescape,
+    run_blocking, unescape,
 };
 use crate::{health, origin};
 use grpc::handler::{Body, ConnectionInfo, HttpHandler, ServerState};
@@ -276,12 +276,12 @@ pub async fn serve_metrics(
     let guard = SCRAPING.lock().await;
     let member = member();
     let headers = headers.clone();
-    let scrape = tokio::task::spawn_blocking(move || {
+    let scrape = run_blocking(move || {
         let _guard = guard;
         metrics::scrape(member.as_ref(), &headers).map_err(|e| e.to_string())
     });
 
-    match scrape.await.unwrap_or_else(|e| Err(e.to_string())) {
+    match scrape.await {
         Ok(response) => response.map(Body::Text),
         Err(err) => error(
             StatusCode::INTERNAL_SERVER_ERROR,
@@ -339,11 +339,7 @@ fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
 /// Returns the host part of `host:port`, or the whole input if it has another form (Go etcd's
 /// `httputil.GetHostname`).
 pub(crate) fn host_name(value: &str) -> &str {
-    let name = match value.strip_prefix('[') {
-        Some(address) => address.split_once("]:").map(|(name, _)| name),
-        None => value.rsplit_once(':').map(|(name, _)| name).filter(|name| !name.contains(':')),
-    };
-    name.unwrap_or(value)
+    gocompat::split_host_port(value).map_or(value, |(name, _)| name)
 }
 
 fn misdirected(host: &str) -> String {

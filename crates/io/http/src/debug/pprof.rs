@@ -56,8 +56,7 @@ pub(super) async fn serve(name: &str, query: &str, body: Incoming) -> Response<B
         "heap" => heap(DefaultSampleType::InUse, query).await,
         "allocs" => heap(DefaultSampleType::Allocated, query).await,
         "goroutine" | "threadcreate" => thread_profile(name, query).await,
-        "block" => contention("block", query).await,
-        "mutex" => contention("mutex", query).await,
+        "block" | "mutex" => contention(name, query).await,
         "trace" => {
             let text =
                 "oxetcd does not support Go execution traces; see docs/reference/compatibility.md";
@@ -93,23 +92,16 @@ fn numeric_param(query: &str, name: &str) -> u64 {
     param.and_then(|(_, value)| value.parse().ok()).unwrap_or(0)
 }
 
-fn download(name: &'static str, profile: Vec<u8>) -> Response<Body> {
+fn download(name: &str, profile: Vec<u8>) -> Response<Body> {
     let mut response = build_response(
         StatusCode::OK,
         HeaderValue::from_static("application/octet-stream"),
         profile,
     );
 
-    let file = match name {
-        "allocs" => "attachment; filename=\"allocs\"",
-        "block" => "attachment; filename=\"block\"",
-        "heap" => "attachment; filename=\"heap\"",
-        "goroutine" => "attachment; filename=\"goroutine\"",
-        "mutex" => "attachment; filename=\"mutex\"",
-        "threadcreate" => "attachment; filename=\"threadcreate\"",
-        _ => "attachment; filename=\"profile\"",
-    };
-    response.headers_mut().insert(CONTENT_DISPOSITION, HeaderValue::from_static(file));
+    if let Ok(file) = HeaderValue::try_from(format!("attachment; filename=\"{name}\"")) {
+        response.headers_mut().insert(CONTENT_DISPOSITION, file);
+    }
     response
 }
 
@@ -173,7 +165,6 @@ async fn thread_profile(name: &str, query: &str) -> HandlerResult {
         (StatusCode::INTERNAL_SERVER_ERROR, format!("/proc: {}", gocompat::format_os_error(&e)))
     };
     let threads = threads::all().map_err(failed)?;
-    let name = if name == "goroutine" { "goroutine" } else { "threadcreate" };
 
     if let Some(duration) = delta_duration(query)? {
         tokio::time::sleep(duration).await;
@@ -189,7 +180,7 @@ async fn thread_profile(name: &str, query: &str) -> HandlerResult {
 }
 
 /// Returns an empty block or mutex profile in Go's format.
-async fn contention(name: &'static str, query: &str) -> HandlerResult {
+async fn contention(name: &str, query: &str) -> HandlerResult {
     let duration = delta_duration(query)?.unwrap_or_default();
     tokio::time::sleep(duration).await;
 

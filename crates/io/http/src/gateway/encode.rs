@@ -145,22 +145,6 @@ fn has_nested_messages(descriptor: &MessageDescriptor) -> bool {
     descriptor.fields().any(|field| matches!(field.kind(), Kind::Message(_)))
 }
 
-/// Converts a complete protobuf message to JSON and appends it to `out`.
-///
-/// # Errors
-/// Fails if `message` does not match `descriptor`, which cannot happen for the server's own
-/// responses.
-pub(crate) fn encode_response(
-    descriptor: &MessageDescriptor,
-    message: &[u8],
-    out: &mut Vec<u8>,
-) -> Result<(), String> {
-    let mut encoder = JsonEncoder::new(descriptor.clone(), message.len(), out);
-    encoder.convert(message, out)?;
-
-    if encoder.is_done() { Ok(()) } else { Err(format!("{} is malformed", descriptor.name())) }
-}
-
 /// Writes the object for a message in which only scalar fields are set.
 fn write_scalars(
     descriptor: &MessageDescriptor,

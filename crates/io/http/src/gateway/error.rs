@@ -1,13 +1,12 @@
 //! Maps gRPC errors to HTTP responses, following grpc-gateway's `HTTPStatusFromCode` and
 //! `google.rpc.Status`.
 
+use crate::util::{JSON, build_response};
 use grpc::handler::Body;
-use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
+use http::header::WWW_AUTHENTICATE;
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::json;
 use tonic::{Code, Status};
-
-pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// nginx's non-standard HTTP status code, which grpc-gateway uses for canceled calls.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
@@ -43,7 +42,7 @@ fn status_json(err: &Status) -> serde_json::Value {
 
 /// Builds the HTTP response for a failed call.
 pub(crate) fn error_response(err: &Status) -> Response<Body> {
-    let mut response = json_response(http_status(err.code()), status_json(err).to_string());
+    let mut response = build_response(http_status(err.code()), JSON, status_json(err).to_string());
     if err.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::from_str(err.message())
     {
@@ -55,12 +54,12 @@ pub(crate) fn error_response(err: &Status) -> Response<Body> {
 /// Builds grpc-gateway's response to a request that matches no route. `code` is the gRPC equivalent
 /// of `status`.
 pub(crate) fn no_route(status: StatusCode, code: Code, message: &str) -> Response<Body> {
-    json_response(status, status_json(&Status::new(code, message)).to_string())
+    build_response(status, JSON, status_json(&Status::new(code, message)).to_string())
 }
 
 /// Builds the HTTP response for a stream that failed before its first message.
 pub(crate) fn stream_error_response(err: &Status) -> Response<Body> {
-    json_response(http_status(err.code()), error_line(err))
+    build_response(http_status(err.code()), JSON, error_line(err))
 }
 
 /// Formats the last line of a failed stream, `{"error":{...}}`.
@@ -69,13 +68,6 @@ pub(crate) fn error_line(err: &Status) -> String {
     let escaped = super::json::escape_html(json.into_bytes());
     // Escaping preserves valid UTF-8, so the conversion is lossless.
     String::from_utf8_lossy(&escaped).into_owned() + "\n"
-}
-
-fn json_response(status: StatusCode, text: String) -> Response<Body> {
-    let mut response = Response::new(Body::Text(text.into()));
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
-    response
 }
 
 #[cfg(test)]

@@ -201,7 +201,7 @@ pub(crate) fn escape_html(json: Vec<u8>) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gateway::encode_response;
+    use crate::decoders::encode_response;
     use prost::Message as _;
 
     fn request(path: &str, json: &str) -> Result<Bytes, String> {

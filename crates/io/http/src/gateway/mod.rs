@@ -18,7 +18,7 @@ mod source;
 mod values;
 mod websocket;
 
-pub(crate) use encode::encode_response;
+pub(crate) use encode::JsonEncoder;
 pub(crate) use json::{decode_request, method_descriptors};
 pub(crate) use source::Source;
 pub(crate) use websocket::{is_upgrade, upgrade};
@@ -64,7 +64,9 @@ pub(crate) async fn serve<M: MemberApi>(
     request: GatewayRequest,
     mut source: Source,
 ) -> Response<Body> {
-    let Some(path) = routes::method_of(&request.path) else {
+    let known = routes::method_of(&request.path)
+        .and_then(|path| Some((path, method_descriptors(path)?, server.method_type(path)?)));
+    let Some((path, (input, output), method_type)) = known else {
         source.drain().await;
         return no_route(StatusCode::NOT_FOUND, Code::NotFound, "Not Found");
     };
@@ -81,12 +83,6 @@ pub(crate) async fn serve<M: MemberApi>(
         source.drain().await;
         return no_route(StatusCode::NOT_IMPLEMENTED, Code::Unimplemented, "Method Not Allowed");
     }
-
-    let known = json::method_descriptors(path).zip(server.method_type(path));
-    let Some(((input, output), method_type)) = known else {
-        source.drain().await;
-        return no_route(StatusCode::NOT_FOUND, Code::NotFound, "Not Found");
-    };
 
     let head = match grpc_request_head(path, &request.headers) {
         Ok(head) => head,

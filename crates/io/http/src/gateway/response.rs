@@ -7,8 +7,9 @@
 //! chunk alone.
 
 use super::encode::JsonEncoder;
-use super::error::{JSON, error_line, error_response, stream_error_response};
+use super::error::{error_line, error_response, stream_error_response};
 use super::json::escape_html;
+use crate::util::JSON;
 use bytes::{Buf as _, Bytes, BytesMut};
 use grpc::Owner;
 use grpc::handler::{Body, MethodType, PREFIX_LEN, StreamingBody};

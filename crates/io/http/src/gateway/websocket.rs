@@ -1,6 +1,9 @@
 //! Serves the gateway over a websocket, for browsers that cannot stream request bodies. Each client
 //! message is a part of the request body, and each response line is sent as a text message. Errors
 //! are also sent as messages, because there is no HTTP status.
+//!
+//! tungstenite provides only the framing. Its `handshake` feature would add a crate to the build,
+//! and rejects the lists in `Upgrade` and `Sec-WebSocket-Version` that Go etcd accepts.
 
 use super::{GatewayRequest, Source};
 use base64::Engine as _;
@@ -124,7 +127,15 @@ pub(crate) fn upgrade<M: MemberApi>(
     let Some(key) = key else { return Err(StatusCode::BAD_REQUEST) };
 
     let accept = STANDARD.encode(Sha1::new().chain_update(key).chain_update(GUID).finalize());
-    let offers_bearer = has_token(headers, &SEC_WEBSOCKET_PROTOCOL, "bearer");
+    let mut response = Response::builder()
+        .status(StatusCode::SWITCHING_PROTOCOLS)
+        .header(UPGRADE, "websocket")
+        .header(CONNECTION, "Upgrade")
+        .header(SEC_WEBSOCKET_ACCEPT, accept);
+    if has_token(headers, &SEC_WEBSOCKET_PROTOCOL, "bearer") {
+        response = response.header(SEC_WEBSOCKET_PROTOCOL, "Bearer");
+    }
+
     let gateway_request =
         GatewayRequest { method: Method::POST, path, headers: credentials(headers), conn };
 
@@ -147,24 +158,7 @@ pub(crate) fn upgrade<M: MemberApi>(
         serve_socket(server, gateway_request, socket).await;
     });
 
-    Ok(switching_protocols(&accept, offers_bearer))
-}
-
-/// Builds the response that accepts a websocket handshake. `accept` is its `Sec-WebSocket-Accept`.
-fn switching_protocols(accept: &str, offers_bearer: bool) -> Response<Body> {
-    let mut response = Response::new(Body::Empty);
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let response_headers = response.headers_mut();
-    response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-
-    if let Ok(accept) = HeaderValue::from_str(accept) {
-        response_headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
-    }
-    if offers_bearer {
-        response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
-    }
-    response
+    Ok(response.body(Body::Empty).expect("constants and base64 are valid header values"))
 }
 
 /// Builds an `Authorization` header from the token in the subprotocol or a cookie, because browsers
