@@ -1,4 +1,8 @@
 //! Tunnels through HTTP and SOCKS5 proxies. [`gocompat::Proxies`] decides whether to use one.
+//!
+//! hyper-util's connectors would fail where Go connects. Its `Tunnel` discards the bytes that
+//! arrive with the proxy's response, such as a gRPC server's first frame. Given a password, its
+//! `SocksV5` refuses a proxy that needs none.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -206,5 +210,14 @@ mod tests {
 
         let (mut client, _proxy) = proxy_responding(b"\x05\x00\x05\x02\x00\x01").await;
         assert!(socks5_connect(&mut client, &url, "10.0.0.1", 1).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn socks5_proxy_need_not_ask_for_the_password() {
+        let url = Url::parse("socks5://u:p@proxy").unwrap();
+        let (mut client, proxy) = proxy_responding(b"\x05\x00\x05\x00\x00\x01\0\0\0\0\0\0").await;
+
+        socks5_connect(&mut client, &url, "a", 258).await.unwrap();
+        assert_eq!(sent(client, proxy).await, b"\x05\x02\x00\x02\x05\x01\x00\x03\x01a\x01\x02");
     }
 }
