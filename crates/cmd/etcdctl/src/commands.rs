@@ -1,9 +1,8 @@
 //! The etcdctl command tree and its help texts.
 
-use crate::{
-    auth, check, cluster, concurrency, doctor, globals, kv, lease, mirror, snapshot, top, txn,
-    watch,
-};
+use crate::session::globals;
+use crate::standard::{auth, check, cluster, concurrency, kv, lease, mirror, snapshot, txn, watch};
+use crate::{doctor, top};
 use cli::{Call, Command, Exit, Program, completion, flag_usages, help_command, print, print_line};
 
 const KEYS: &str = "Key-value commands";
@@ -159,7 +158,7 @@ const COMMANDS: &[Command] = &[
         run: Some(watch::watch),
         ..Command::EMPTY
     },
-    Command { group: KEYS, ..crate::history::COMMAND },
+    Command { group: KEYS, ..crate::extensions::history::COMMAND },
     Command {
         usage: "version",
         short: "Prints the version of etcdctl",
@@ -201,8 +200,8 @@ const COMMANDS: &[Command] = &[
     USER,
     ROLE,
     CHECK,
-    Command { group: CLUSTER, ..crate::backup::COMMAND },
-    Command { group: CLUSTER, ..crate::du::COMMAND },
+    Command { group: CLUSTER, ..crate::extensions::backup::COMMAND },
+    Command { group: CLUSTER, ..crate::extensions::du::COMMAND },
     Command {
         usage: "clients",
         short: "Lists the connected and the recently rejected clients of all members",
@@ -508,9 +507,9 @@ const MEMBER: Command = Command {
                    it. The old member is removed first if it is down, and last if it is \
                    running.\n\nThe command waits indefinitely unless --command-timeout is set. If \
                    it is interrupted, run it again to resume.",
-            flags: crate::replace::FLAGS,
+            flags: crate::extensions::replace::FLAGS,
             is_extension: true,
-            run: Some(crate::replace::run),
+            run: Some(crate::extensions::replace::run),
             ..Command::EMPTY
         },
     ],
@@ -532,9 +531,9 @@ const CLUSTER_COMMANDS: Command = Command {
                revision, and the others rejoin it. All keep their old files, which etcdutl \
                undo-repair puts back.\n\nThe command waits indefinitely unless --command-timeout \
                is set. If it is interrupted, run it again to resume.",
-            flags: crate::recover::FLAGS,
+            flags: crate::extensions::recover::FLAGS,
             is_extension: true,
-            run: Some(crate::recover::run),
+            run: Some(crate::extensions::recover::run),
             ..Command::EMPTY
         },
         Command {
@@ -545,9 +544,9 @@ const CLUSTER_COMMANDS: Command = Command {
                cluster has taken the place of its own. The command says what each waits for, and \
                asks for confirmation. A quorum must be running. The cluster keeps its ID and its \
                members.",
-            flags: crate::recover::FLAGS,
+            flags: crate::extensions::recover::FLAGS,
             is_extension: true,
-            run: Some(crate::recover::resume),
+            run: Some(crate::extensions::recover::resume),
             ..Command::EMPTY
         },
     ],

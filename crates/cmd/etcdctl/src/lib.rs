@@ -19,39 +19,18 @@
     reason = "the print macros panic on a closed pipe; print through the cli crate"
 )]
 
-mod auth;
-mod backup;
-mod check;
 mod clients;
-mod cluster;
 mod commands;
-mod concurrency;
 mod doctor;
 pub mod documents;
-mod du;
-mod globals;
-mod hints;
-mod history;
-mod kv;
-mod learner;
-mod lease;
+mod extensions;
 mod limits;
-mod log;
-mod metrics;
-mod mirror;
 mod output;
-mod recover;
-mod replace;
-mod runtime;
-mod snapshot;
-mod targets;
-mod text;
+mod session;
+mod standard;
 mod top;
-mod txn;
 mod ui;
 mod usage;
-mod watch;
-mod web;
 
 pub use commands::PROGRAM;
 
@@ -60,13 +39,13 @@ pub use commands::PROGRAM;
 pub fn run(args: Vec<std::ffi::OsString>) -> u8 {
     // Troubleshooting hints are printed before the error, so that the last line is the `Error:`
     // line that scripts written for Go's etcdctl read.
-    cli::run_with(&PROGRAM, args, hints::print)
+    cli::run_with(&PROGRAM, args, session::hints::print)
 }
 
 /// Parsers of untrusted input, exported for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
-    pub use crate::metrics::Metrics;
-    pub use crate::txn::{Lines as TxnLines, read as read_txn, words};
+    pub use crate::session::metrics::Metrics;
+    pub use crate::standard::txn::{Lines as TxnLines, read as read_txn, words};
     pub use crate::ui::Action as ConsoleAction;
 }

@@ -1,9 +1,9 @@
 //! The `limits` command, and the merged use of limits that `top`, the console and the doctor show.
 
 use crate::doctor::{self, Member};
-use crate::globals::Ctl;
-use crate::hints;
-use crate::text::{aligned, printable};
+use crate::output::text::{aligned, printable};
+use crate::session::globals::Ctl;
+use crate::session::hints;
 use api::pb::oxetcdpb::{LimitUsage, LimitsResponse};
 use cli::{Call, Exit, print};
 use serde_json::{Value, json};

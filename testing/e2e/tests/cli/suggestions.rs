@@ -8,8 +8,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The code whose messages are checked.
-const SOURCES: [&str; 3] =
-    ["crates/cmd/etcdctl/src/hints", "crates/cmd/etcdctl/src/doctor", "crates/cmd/etcdutl/src"];
+const SOURCES: [&str; 3] = [
+    "crates/cmd/etcdctl/src/session/hints",
+    "crates/cmd/etcdctl/src/doctor",
+    "crates/cmd/etcdutl/src",
+];
 
 /// Beginnings of texts that name a program or a command, but do not suggest a command line.
 const MENTIONS: [&str; 8] = [

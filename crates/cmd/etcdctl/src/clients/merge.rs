@@ -221,7 +221,7 @@ fn why_missing(member: &Member) -> String {
 mod tests {
     use super::*;
     use crate::doctor::{Scrape, State};
-    use crate::metrics::Metrics;
+    use crate::session::metrics::Metrics;
     use api::pb::oxetcdpb::Inspection;
 
     const DAY_S: i64 = 86_400;

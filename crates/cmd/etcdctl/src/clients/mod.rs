@@ -13,9 +13,10 @@ mod table;
 pub use merge::{Clients, Connected, List, Rejected, Validity};
 pub use table::{escaped, host_name};
 
-use crate::globals::Ctl;
+use crate::doctor;
 use crate::output::Format;
-use crate::{doctor, hints};
+use crate::session::globals::Ctl;
+use crate::session::hints;
 use cli::{Call, Exit, print};
 
 /// Runs `clients`.
@@ -46,6 +47,6 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     }
     let gaps = clients
         .gaps_in(List::Connected)
-        .map(|gap| format!("\n  {}", crate::text::masked(&gap.text)));
+        .map(|gap| format!("\n  {}", crate::output::text::masked(&gap.text)));
     Err(Exit::error(format!("the list is incomplete:{}", String::from_iter(gaps))))
 }

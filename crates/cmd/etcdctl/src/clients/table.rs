@@ -1,7 +1,7 @@
 //! Formats the clients for a terminal.
 
 use super::{Clients, Connected, List, Rejected};
-use crate::text::{age, aligned, masked};
+use crate::output::text::{age, aligned, masked};
 use api::pb::oxetcdpb::ClientCertificate;
 use member::rejections::RETENTION_MS;
 use std::net::SocketAddr;

@@ -3,7 +3,7 @@
 use super::Severity::{Critical, Warning};
 use super::diagnose::{cluster_finding, names, voters};
 use super::{Diagnostics, Finding, Member};
-use crate::text::{readdress_command, shell_quoted};
+use crate::output::text::{readdress_command, shell_quoted};
 use api::pb::oxetcdpb::Relocation;
 
 fn relocations(diagnostics: &Diagnostics) -> impl Iterator<Item = (&Member, &Relocation)> {

@@ -3,7 +3,7 @@
 use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_oxetcd};
 use super::{Diagnostics, Finding, Member};
-use crate::text::shell_quoted;
+use crate::output::text::shell_quoted;
 use api::pb::oxetcdpb::BackupView;
 
 /// Backup age in seconds from which an error counts as a failure, and not as a passing one.

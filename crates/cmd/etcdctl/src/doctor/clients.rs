@@ -7,7 +7,7 @@ use super::Severity::{Critical, Note, Warning};
 use super::diagnose::cluster_finding;
 use super::{Diagnostics, Finding, Member};
 use crate::clients::{Clients, Connected, List, Rejected, Validity, escaped, host_name};
-use crate::text::age;
+use crate::output::text::age;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

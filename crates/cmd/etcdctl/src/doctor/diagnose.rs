@@ -3,8 +3,8 @@
 
 use super::Severity::{self, Critical, Note, Warning};
 use super::{Diagnostics, Finding, Member, Scrape, State, progress, reachability, space, trust};
-use crate::hints;
-use crate::text::{age, shell_quoted, size};
+use crate::output::text::{age, shell_quoted, size};
+use crate::session::hints;
 use member::Tally;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -1130,7 +1130,7 @@ mod tests {
     /// Sets the metrics of the member at `index`.
     fn export(diagnostics: &mut Diagnostics, index: usize, page: &str) {
         let scrape = diagnostics.members[index].scrape.as_mut().unwrap();
-        scrape.metrics = crate::metrics::Metrics::parse(page);
+        scrape.metrics = crate::session::metrics::Metrics::parse(page);
         progress::set_stalls(&mut diagnostics.members);
     }
 
@@ -1205,7 +1205,7 @@ mod tests {
         let mut diagnostics = cluster(3);
         let page = "oxetcd_automatic_actions_total{action=\"accept_loss\"} 1\n";
         diagnostics.members[0].scrape.as_mut().unwrap().metrics =
-            crate::metrics::Metrics::parse(page);
+            crate::session::metrics::Metrics::parse(page);
 
         assert_eq!(finding_keys(&diagnostics)[..1], one(Warning, "loss", "m1"));
     }
@@ -1218,7 +1218,8 @@ mod tests {
                 "oxetcd_automatic_actions_total{{action=\"compact\"}} 0\n\
                  oxetcd_automatic_actions_total{{action=\"promote\"}} {count}\n"
             );
-            member.scrape.as_mut().unwrap().metrics = crate::metrics::Metrics::parse(&page);
+            member.scrape.as_mut().unwrap().metrics =
+                crate::session::metrics::Metrics::parse(&page);
         }
 
         assert_eq!(finding_keys(&diagnostics), one(Note, "automatic", "m2"));
@@ -1227,7 +1228,7 @@ mod tests {
 
     #[test]
     fn lost_quorum_is_detected_from_metrics_when_status_fails() {
-        let metrics = crate::metrics::Metrics::parse("etcd_server_has_leader 0\n");
+        let metrics = crate::session::metrics::Metrics::parse("etcd_server_has_leader 0\n");
         let scrape = Ok(Scrape { metrics, ..Scrape::default() });
         let leaderless =
             Member { state: Err("no response".into()), is_listed: false, scrape, ..member(1) };
@@ -1305,7 +1306,9 @@ mod tests {
         assert_eq!(finding_keys(&diagnostics), one(Critical, "quota", "m2"));
 
         diagnostics.members[1].scrape.as_mut().unwrap().metrics =
-            crate::metrics::Metrics::parse("oxetcd_scrubs_total 0\noxetcd_state_disputed 1\n");
+            crate::session::metrics::Metrics::parse(
+                "oxetcd_scrubs_total 0\noxetcd_state_disputed 1\n",
+            );
         assert_eq!(finding_keys(&diagnostics), one(Critical, "state", "m2"));
     }
 
@@ -1314,7 +1317,7 @@ mod tests {
         let findings = |metrics: &str| {
             let mut diagnostics = cluster(3);
             let scrape = diagnostics.members[1].scrape.as_mut().unwrap();
-            scrape.metrics = crate::metrics::Metrics::parse(metrics);
+            scrape.metrics = crate::session::metrics::Metrics::parse(metrics);
             finding_keys(&diagnostics)
         };
 
@@ -1328,9 +1331,11 @@ mod tests {
         let findings = |views: [(u64, u64); 3]| {
             let mut diagnostics = cluster(3);
             for (member, (revision, age)) in diagnostics.members.iter_mut().zip(views) {
-                member.scrape.as_mut().unwrap().metrics = crate::metrics::Metrics::parse(&format!(
-                    "oxetcd_backup_restorable_revision {revision}\noxetcd_backup_age_seconds {age}\n"
-                ));
+                member.scrape.as_mut().unwrap().metrics = crate::session::metrics::Metrics::parse(
+                    &format!(
+                        "oxetcd_backup_restorable_revision {revision}\noxetcd_backup_age_seconds {age}\n"
+                    ),
+                );
             }
             finding_keys(&diagnostics)
         };
@@ -1351,7 +1356,7 @@ mod tests {
             );
             let mut diagnostics = cluster(1);
             diagnostics.members[0].scrape.as_mut().unwrap().metrics =
-                crate::metrics::Metrics::parse(&page);
+                crate::session::metrics::Metrics::parse(&page);
 
             let findings = diagnose(&diagnostics);
             assert_eq!(findings.iter().any(|finding| finding.check == "backup"), warns, "{page}");
@@ -1374,7 +1379,7 @@ mod tests {
         for (max, expected) in [(1, Some("restart each member with --max-learners=2")), (2, None)] {
             let mut diagnostics = cluster_with_replica();
             diagnostics.members[0].scrape.as_mut().unwrap().metrics =
-                crate::metrics::Metrics::parse(&format!("oxetcd_max_learners {max}\n"));
+                crate::session::metrics::Metrics::parse(&format!("oxetcd_max_learners {max}\n"));
 
             assert_eq!(remedy_for(&diagnostics, "max-learners").as_deref(), expected);
         }
@@ -1451,7 +1456,7 @@ mod tests {
         );
 
         let scrape = diagnostics.members[1].scrape.as_mut().unwrap();
-        let disputed = crate::metrics::Metrics::parse("oxetcd_state_disputed 1\n");
+        let disputed = crate::session::metrics::Metrics::parse("oxetcd_state_disputed 1\n");
         let undisputed = std::mem::replace(&mut scrape.metrics, disputed);
         let keys = finding_keys(&diagnostics);
         assert!(keys.contains(&one(Critical, "hash", "")[0]), "a dispute blames no member");
@@ -1602,7 +1607,7 @@ mod tests {
     #[test]
     fn nospace_from_the_key_index_asks_for_memory() {
         let page = "oxetcd_index_memory_bytes 100\noxetcd_index_memory_limit_bytes 100\n";
-        let metrics = crate::metrics::Metrics::parse(page);
+        let metrics = crate::session::metrics::Metrics::parse(page);
 
         let mut diagnostics = cluster(3);
         raise(&mut diagnostics, "memberID:1 alarm:NOSPACE");
@@ -1764,7 +1769,7 @@ mod tests {
 
     #[test]
     fn one_failed_scrape_is_a_finding_and_hides_no_stall() {
-        let metrics = crate::metrics::Metrics::parse(&stalled(1, "wal"));
+        let metrics = crate::session::metrics::Metrics::parse(&stalled(1, "wal"));
         let good = Ok(Scrape { metrics, ..Scrape::default() });
         let failed = Err("request timed out".to_owned());
 
@@ -1898,7 +1903,7 @@ mod tests {
 
     /// Sets the metrics that the member at `index` had 30 s ago.
     fn export_earlier(diagnostics: &mut Diagnostics, index: usize, page: &str) {
-        let metrics = crate::metrics::Metrics::parse(page);
+        let metrics = crate::session::metrics::Metrics::parse(page);
         diagnostics.members[index].baseline = Some((metrics, std::time::Duration::from_secs(30)));
     }
 

@@ -4,10 +4,10 @@
 
 use super::{Diagnostics, Hash, Liveness, Member, Scrape, State};
 use super::{heartbeats, progress, reachability, space};
-use crate::globals::Ctl;
-use crate::hints::{self, HintContext};
-use crate::metrics::Metrics;
-use crate::web;
+use crate::session::globals::Ctl;
+use crate::session::hints::{self, HintContext};
+use crate::session::metrics::Metrics;
+use crate::session::web;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{
     ActivityRequest, InspectRequest, Inspection, LimitsRequest, Login, PeerProcess,

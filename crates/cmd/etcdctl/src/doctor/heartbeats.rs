@@ -9,8 +9,8 @@
 
 use super::gather::{METRICS_TIMED_OUT, metrics};
 use super::{Member, reachability};
-use crate::hints::HintContext;
-use crate::metrics::Metrics;
+use crate::session::hints::HintContext;
+use crate::session::metrics::Metrics;
 use api::pb::oxetcdpb::PeerProcess;
 use client::{Address, connect_tcp};
 use futures_util::future::join_all;

@@ -39,11 +39,11 @@ pub use reachability::Liveness;
 pub use report::once_each;
 pub use sampler::{LastKnown, Sampler};
 
-use crate::globals::Ctl;
-use crate::hints;
-use crate::metrics::{Interval, Metrics};
 use crate::output::Format;
-use crate::text::size;
+use crate::output::text::size;
+use crate::session::globals::Ctl;
+use crate::session::hints;
+use crate::session::metrics::{Interval, Metrics};
 use api::pb::etcdserverpb as pb;
 use cli::{Call, Exit, print};
 use std::time::{Duration, Instant};

@@ -60,7 +60,7 @@ fn misplaced_leader(diagnostics: &Diagnostics) -> Option<Finding> {
     };
     let remedy = format!(
         "{advice} run: etcdctl --endpoints={} move-leader {:x}",
-        crate::text::shell_quoted(&leader.endpoint),
+        crate::output::text::shell_quoted(&leader.endpoint),
         preferred.id
     );
     Some(leader.finding(severity, "priority", problem, remedy))

@@ -6,7 +6,7 @@
 use super::Severity::{Critical, Warning};
 use super::diagnose::{voters, withholds_vote};
 use super::{Diagnostics, Finding, Member, trust};
-use crate::metrics::PENDING_SYNC;
+use crate::session::metrics::PENDING_SYNC;
 use member::Stall;
 
 /// Age of a pending sync, in seconds, from which it is reported. A longer sync may span the

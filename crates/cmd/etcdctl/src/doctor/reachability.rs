@@ -6,7 +6,7 @@
 use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_leaderless_by_metrics, names};
 use super::{Diagnostics, Finding, Member, trust};
-use crate::text;
+use crate::output::text;
 use api::pb::oxetcdpb::{Outage, PeerLink, PeerProcess};
 use std::time::Duration;
 

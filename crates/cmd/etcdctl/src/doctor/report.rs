@@ -2,7 +2,7 @@
 
 use super::{Diagnostics, Finding, Member, Severity, availability, event_log};
 use crate::output::Object;
-use crate::text::{self, masked};
+use crate::output::text::{self, masked};
 use serde_json::{Value, json};
 use std::time::Duration;
 

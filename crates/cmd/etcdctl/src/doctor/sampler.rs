@@ -3,8 +3,8 @@
 use super::diagnose::without_endpoints;
 use super::gather::{self, Timeouts};
 use super::{Diagnostics, Liveness, Member, space};
-use crate::globals::Ctl;
-use crate::text::shell_quoted;
+use crate::output::text::shell_quoted;
+use crate::session::globals::Ctl;
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{Outage, PrefixSize};
 use client::Address;

@@ -1,8 +1,8 @@
 //! Explains a database that nears its quota: what fills it, how fast, and which client writes.
 
 use super::{Diagnostics, Member};
-use crate::globals::Ctl;
-use crate::text::{age, printable, size};
+use crate::output::text::{age, printable, size};
+use crate::session::globals::Ctl;
 use crate::usage::{self, Rates};
 use api::pb::oxetcdpb::{PrefixSize, SizeRequest};
 use bytes::Bytes;

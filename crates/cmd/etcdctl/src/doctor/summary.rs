@@ -3,7 +3,7 @@
 
 use super::diagnose::{clusters, states, voters};
 use super::{Diagnostics, Member, Quota};
-use crate::globals::Ctl;
+use crate::session::globals::Ctl;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Diagnostics {

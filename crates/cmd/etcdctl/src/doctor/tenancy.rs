@@ -3,8 +3,9 @@
 use super::Severity::{Critical, Note, Warning};
 use super::diagnose::{cluster_finding, is_oxetcd, names};
 use super::{Diagnostics, Finding, Member};
-use crate::text::printable;
-use crate::{hints, limits};
+use crate::limits;
+use crate::output::text::printable;
+use crate::session::hints;
 use api::pb::oxetcdpb::LimitUsage;
 use std::collections::BTreeMap;
 

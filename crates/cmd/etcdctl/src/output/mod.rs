@@ -5,7 +5,9 @@
 
 mod fields;
 mod json;
+pub mod log;
 mod simple;
+pub mod text;
 
 pub use json::Object;
 

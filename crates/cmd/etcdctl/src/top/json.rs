@@ -3,7 +3,7 @@
 use super::Sample;
 use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, event_log};
 use crate::limits;
-use crate::metrics::Interval;
+use crate::session::metrics::Interval;
 use crate::usage;
 use api::pb::oxetcdpb::PrefixSize;
 use serde_json::{Value, json};

@@ -11,10 +11,11 @@ mod page;
 mod screen;
 mod table;
 
-use crate::concurrency::Signals;
 use crate::doctor::{Diagnostics, LastKnown, Sampler};
-use crate::globals::Ctl;
-use crate::{hints, usage};
+use crate::session::globals::Ctl;
+use crate::session::hints;
+use crate::session::signals::Signals;
+use crate::usage;
 use api::pb::oxetcdpb::{PrefixSize, SizeRequest};
 use cli::{Call, Exit, Flag, Kind, print, print_line};
 use page::Page;

@@ -3,9 +3,10 @@
 use super::Sample;
 use super::table::{Cell, Order, Table};
 use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Severity, event_log};
-use crate::metrics::Interval;
+use crate::limits;
+use crate::output::text;
+use crate::session::metrics::Interval;
 use crate::usage::{self, Rates, Usage};
-use crate::{limits, text};
 use api::pb::oxetcdpb::{LimitUsage, PrefixSize};
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
@@ -414,7 +415,7 @@ fn join_distinct<'a>(names: impl Iterator<Item = &'a str>) -> String {
 mod tests {
     use super::*;
     use crate::doctor::{Scrape, State};
-    use crate::metrics::Metrics;
+    use crate::session::metrics::Metrics;
     use ratatui::style::Color;
 
     /// Returns a sample of one oxetcd member whose file exceeds its quota.

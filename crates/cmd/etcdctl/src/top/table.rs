@@ -1,6 +1,6 @@
 //! Sortable tables that fit a given width.
 
-use crate::text::masked;
+use crate::output::text::masked;
 use ratatui::style::Style;
 use ratatui::text::{Line, Span};
 

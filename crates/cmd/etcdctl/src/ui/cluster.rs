@@ -3,8 +3,9 @@
 use super::{Console, Failure};
 use crate::clients::Clients;
 use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Sampler, State, event_log};
-use crate::metrics::Interval;
-use crate::{limits, usage, web};
+use crate::session::metrics::Interval;
+use crate::session::web;
+use crate::{limits, usage};
 use api::pb::oxetcdpb::{LimitsRequest, SizeRequest};
 use api::usage::ROWS_MAX;
 use bytes::Bytes;
@@ -183,7 +184,10 @@ async fn serves_linearizable_reads(console: &Console, endpoint: &str) -> Option<
     let client = console.client.with_endpoint(endpoint).with_timeout(PROBE_TIMEOUT);
     let status = client.status().await.ok()?;
 
-    Some(status.leader != 0 && (!status.is_learner || crate::learner::is_replica(&client).await))
+    Some(
+        status.leader != 0
+            && (!status.is_learner || crate::session::learner::is_replica(&client).await),
+    )
 }
 
 fn states(members: &[Member]) -> impl Iterator<Item = &State> {

@@ -3,7 +3,7 @@
 use super::action::{Base64, Decimal, Read, Scan, base64};
 use super::secrets::may_be_secret;
 use super::{Console, Failure};
-use crate::history::cluster::{End, MAX_REVISIONS, Reader, next_response};
+use crate::extensions::history::cluster::{End, MAX_REVISIONS, Reader, next_response};
 use api::Revision;
 use api::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
 use api::usage::directory;

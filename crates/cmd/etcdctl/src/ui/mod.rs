@@ -16,9 +16,9 @@ mod server;
 
 pub use action::Action;
 
-use crate::concurrency::Signals;
-use crate::globals::Ctl;
 use crate::output::Format;
+use crate::session::globals::Ctl;
+use crate::session::signals::Signals;
 use cli::{Call, Exit, Flag, Kind};
 use client::{Client, Code};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -88,7 +88,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open_diagnosing(call)?;
     let is_json = ctl.display.format == Format::Json;
     // The page explains failed endpoints.
-    crate::hints::suppress();
+    crate::session::hints::suppress();
 
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|e| Exit::error(format!("cannot create a token: {e}")))?;
