@@ -13,14 +13,17 @@ const LAYERS: &[(&str, &str, &str)] = &[
         "",
         "error tree index backend auth state usage read digest v2 prepare store apply lessor watch",
     ),
-
     (
         "crates/io/grpc/src/",
         "",
         "status client_log accounting observation member_api messages services call http2 \
          connection decoders",
     ),
-    // ETCDCTL
+    (
+        "crates/cmd/etcdctl/src/",
+        "",
+        "output session standard model findings extensions ui commands documents",
+    ),
 ];
 
 /// Returns the line number and the message of each problem in the Rust file `path`. Tests are

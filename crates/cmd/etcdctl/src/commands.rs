@@ -1,8 +1,8 @@
 //! The etcdctl command tree and its help texts.
 
+use crate::extensions::{backup, clients, doctor, du, history, limits, recover, replace, top};
 use crate::session::globals;
 use crate::standard::{auth, check, cluster, concurrency, kv, lease, mirror, snapshot, txn, watch};
-use crate::{doctor, top};
 use cli::{Call, Command, Exit, Program, completion, flag_usages, help_command, print, print_line};
 
 const KEYS: &str = "Key-value commands";
@@ -158,7 +158,7 @@ const COMMANDS: &[Command] = &[
         run: Some(watch::watch),
         ..Command::EMPTY
     },
-    Command { group: KEYS, ..crate::extensions::history::COMMAND },
+    Command { group: KEYS, ..history::COMMAND },
     Command {
         usage: "version",
         short: "Prints the version of etcdctl",
@@ -200,8 +200,8 @@ const COMMANDS: &[Command] = &[
     USER,
     ROLE,
     CHECK,
-    Command { group: CLUSTER, ..crate::extensions::backup::COMMAND },
-    Command { group: CLUSTER, ..crate::extensions::du::COMMAND },
+    Command { group: CLUSTER, ..backup::COMMAND },
+    Command { group: CLUSTER, ..du::COMMAND },
     Command {
         usage: "clients",
         short: "Lists the connected and the recently rejected clients of all members",
@@ -214,7 +214,7 @@ const COMMANDS: &[Command] = &[
                supported output formats are simple, table and json.",
         group: CLUSTER,
         is_extension: true,
-        run: Some(crate::clients::run),
+        run: Some(clients::run),
         ..Command::EMPTY
     },
     Command {
@@ -226,7 +226,7 @@ const COMMANDS: &[Command] = &[
                over the limit, on all members, since the last minute without one.",
         group: CLUSTER,
         is_extension: true,
-        run: Some(crate::limits::run),
+        run: Some(limits::run),
         ..Command::EMPTY
     },
     Command {
@@ -507,9 +507,9 @@ const MEMBER: Command = Command {
                    it. The old member is removed first if it is down, and last if it is \
                    running.\n\nThe command waits indefinitely unless --command-timeout is set. If \
                    it is interrupted, run it again to resume.",
-            flags: crate::extensions::replace::FLAGS,
+            flags: replace::FLAGS,
             is_extension: true,
-            run: Some(crate::extensions::replace::run),
+            run: Some(replace::run),
             ..Command::EMPTY
         },
     ],
@@ -531,9 +531,9 @@ const CLUSTER_COMMANDS: Command = Command {
                revision, and the others rejoin it. All keep their old files, which etcdutl \
                undo-repair puts back.\n\nThe command waits indefinitely unless --command-timeout \
                is set. If it is interrupted, run it again to resume.",
-            flags: crate::extensions::recover::FLAGS,
+            flags: recover::FLAGS,
             is_extension: true,
-            run: Some(crate::extensions::recover::run),
+            run: Some(recover::run),
             ..Command::EMPTY
         },
         Command {
@@ -544,9 +544,9 @@ const CLUSTER_COMMANDS: Command = Command {
                cluster has taken the place of its own. The command says what each waits for, and \
                asks for confirmation. A quorum must be running. The cluster keeps its ID and its \
                members.",
-            flags: crate::extensions::recover::FLAGS,
+            flags: recover::FLAGS,
             is_extension: true,
-            run: Some(crate::extensions::recover::resume),
+            run: Some(recover::resume),
             ..Command::EMPTY
         },
     ],

@@ -1,6 +1,6 @@
 //! Generates the etcdctl man page from the command tree.
 
-use crate::PROGRAM;
+use crate::commands::PROGRAM;
 use cli::manual::{Page, manual};
 
 const PAGE: Page = Page {

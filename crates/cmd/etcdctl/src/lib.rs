@@ -1,15 +1,18 @@
 //! `etcdctl`, the command line client for the v3 API, compatible with Go's etcdctl 3.7.5.
 //!
-//! * `commands` is the command table. Each command's `run` function is in the module for its topic.
-//! * `doctor` queries all members and diagnoses problems, and `top` shows their live status. Both
-//!   use `web` and `metrics` to read HTTP endpoints.
-//! * `ui` serves the web console. It shares `usage`, the merged traffic reports, with `top`.
-//! * `clients` merges the members' lists of connections, for its command, the doctor and `ui`.
-//! * `backup` has the commands for continuous backups.
-//! * `du` shows what fills the database. `history` lists the changes of keys, also for `ui`.
-//! * `hints` explains a failure per endpoint and suggests a fix.
-//! * `globals` builds the client from flags and environment variables. `output` prints responses in
-//!   five formats.
+//! A module imports only from those above it in this table, which `xtask tidy` checks.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `output` | responses in five formats, and text for people |
+//! | `session` | the client from flags and environment variables, and hints for its failures |
+//! | `standard` | the commands that Go's etcdctl has too |
+//! | `model` | the facts about a cluster, gathered from all members |
+//! | `findings` | the rules that turn those facts into problems and remedies |
+//! | `extensions` | the commands that only oxetcd has |
+//! | `ui` | the server of the web console |
+//! | `commands` | the command table |
+//! | [`documents`] | the manual, generated from that table |
 //!
 //! Invariant: everything a script can observe (standard output, exit code, the start of an error
 //! message) matches Go's etcdctl, except where `docs/reference/compatibility.md` says otherwise.
@@ -19,18 +22,15 @@
     reason = "the print macros panic on a closed pipe; print through the cli crate"
 )]
 
-mod clients;
 mod commands;
-mod doctor;
 pub mod documents;
 mod extensions;
-mod limits;
+mod findings;
+mod model;
 mod output;
 mod session;
 mod standard;
-mod top;
 mod ui;
-mod usage;
 
 pub use commands::PROGRAM;
 

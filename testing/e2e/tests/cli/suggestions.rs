@@ -8,9 +8,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The code whose messages are checked.
-const SOURCES: [&str; 3] = [
+const SOURCES: [&str; 5] = [
     "crates/cmd/etcdctl/src/session/hints",
-    "crates/cmd/etcdctl/src/doctor",
+    "crates/cmd/etcdctl/src/model",
+    "crates/cmd/etcdctl/src/findings",
+    "crates/cmd/etcdctl/src/extensions/doctor.rs",
     "crates/cmd/etcdutl/src",
 ];
 

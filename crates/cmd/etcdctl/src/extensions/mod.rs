@@ -4,7 +4,11 @@
 //! cluster belongs in `model`, and what is wrong with it in `findings`.
 
 pub mod backup;
+pub mod clients;
+pub mod doctor;
 pub mod du;
 pub mod history;
+pub mod limits;
 pub mod recover;
 pub mod replace;
+pub mod top;

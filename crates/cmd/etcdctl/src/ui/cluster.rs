@@ -1,11 +1,12 @@
 //! The console's view of the cluster: health, load and usage.
 
 use super::{Console, Failure};
-use crate::clients::Clients;
-use crate::doctor::{self, BackupState, Diagnostics, Finding, Member, Sampler, State, event_log};
+use crate::findings::{self, Finding};
+use crate::model::clients::Clients;
+use crate::model::{BackupState, Diagnostics, Member, Sampler, State, event_log};
+use crate::model::{limits, usage};
 use crate::session::metrics::Interval;
 use crate::session::web;
-use crate::{limits, usage};
 use api::pb::oxetcdpb::{LimitsRequest, SizeRequest};
 use api::usage::ROWS_MAX;
 use bytes::Bytes;
@@ -109,7 +110,7 @@ async fn is_given_a_member(console: &Console, diagnostics: &Diagnostics) -> bool
 fn summarize(
     console: &Console,
     live: &Diagnostics,
-    last_known: Option<&doctor::LastKnown>,
+    last_known: Option<&crate::model::LastKnown>,
     load: Option<Value>,
 ) -> Value {
     let diagnostics = last_known.map_or(live, |last| &last.diagnostics);
@@ -126,9 +127,9 @@ fn summarize(
         BackupState::Restorable { age_s, .. } => json!({"state": "restorable", "age": age_s}),
     });
 
-    let findings = doctor::diagnose(live);
-    let (text, severity) = doctor::availability(live, &findings);
-    let tone = severity.map_or("good", doctor::Severity::name);
+    let findings = findings::diagnose(live);
+    let (text, severity) = findings::availability(live, &findings);
+    let tone = severity.map_or("good", findings::Severity::name);
 
     json!({
         "availability": {"text": text, "tone": tone},
@@ -244,7 +245,7 @@ fn load(members: &[Member], last: &Sample, now: Instant) -> Value {
 }
 
 fn describe_findings(findings: &[Finding]) -> Vec<Value> {
-    doctor::once_each(findings).iter().map(Finding::to_json).collect()
+    findings::once_each(findings).iter().map(Finding::to_json).collect()
 }
 
 /// Runs all checks of `etcdctl check doctor` on the members that the overview shows.
@@ -262,7 +263,7 @@ fn describe_check(diagnostics: &Diagnostics) -> Value {
     let unhashed = Vec::from_iter(diagnostics.current().filter(|member| member.hash.is_none()));
 
     json!({
-        "findings": describe_findings(&doctor::diagnose(diagnostics)),
+        "findings": describe_findings(&findings::diagnose(diagnostics)),
         "hasStatus": diagnostics.has_status(),
         "groups": Vec::from_iter(groups.map(|group| names(&group))),
         "unhashed": names(&unhashed),
@@ -303,7 +304,7 @@ mod tests {
             id,
             name: format!("m{id}"),
             state: Ok(State::default()),
-            hash: compacted.map(|compacted| doctor::Hash { compacted, ..Default::default() }),
+            hash: compacted.map(|compacted| crate::model::Hash { compacted, ..Default::default() }),
             ..Member::default()
         };
         let members = (1..).zip([Some(5), Some(7), Some(5), None]).map(member).collect();
@@ -318,7 +319,7 @@ mod tests {
         let member = |(id, cluster)| Member {
             id,
             state: Ok(State { cluster, ..State::default() }),
-            hash: Some(doctor::Hash::default()),
+            hash: Some(crate::model::Hash::default()),
             ..Member::default()
         };
         let members = [(1, 7), (2, 7), (3, 8)].map(member).into();

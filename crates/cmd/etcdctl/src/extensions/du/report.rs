@@ -1,7 +1,7 @@
 //! The output of `du`.
 
+use crate::model::usage::size_to_json;
 use crate::output::text::{aligned, escaped};
-use crate::usage::size_to_json;
 use api::pb::oxetcdpb::{PrefixSize, SizeResponse};
 use gocompat::format_bytes;
 use serde_json::{Value, json};

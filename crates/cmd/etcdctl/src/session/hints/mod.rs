@@ -105,6 +105,13 @@ pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
     CONNECTION_FLAGS.into_iter().filter_map(flag).collect()
 }
 
+/// Returns the connection `flags` other than those that select the endpoints.
+pub fn without_endpoints(flags: &str) -> String {
+    let selects = |flag: &str| flag.starts_with("endpoints=") || flag.starts_with("discovery-srv");
+    let others = flags.split(" --").filter(|flag| !selects(flag));
+    Vec::from_iter(others).join(" --")
+}
+
 /// Returns the subcommand's name, and the keys in its arguments if it has any.
 pub fn command(call: &Call) -> (String, Option<KeyRange>) {
     const KEY_COMMANDS: [&str; 4] = ["get", "put", "del", "watch"];
