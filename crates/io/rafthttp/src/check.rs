@@ -63,8 +63,8 @@ pub(crate) fn from_member(status: StatusCode, headers: &HeaderMap) -> Result<(),
     if headers.contains_key(CLUSTER_ID) { Ok(()) } else { Err(not_from_member(status)) }
 }
 
-/// Describes a response that may be a proxy's. It omits the body, because callers search errors for
-/// the texts of TLS failures and timeouts.
+/// Describes a response that may be a proxy's. It omits the body, because etcdctl 0.2.0 searches
+/// errors for the texts of TLS failures and timeouts.
 pub(crate) fn not_from_member(status: StatusCode) -> String {
     format!("http status {} {NOT_FROM_MEMBER}", status.as_u16())
 }

@@ -8,6 +8,7 @@ use crate::check::{CLUSTER_ID_MISMATCH, from_member, parse_hex};
 use crate::endpoints::{
     self, COMPACTED, FUTURE_REV, LEARNER_NOT_READY, LEASE_NOT_FOUND, MEMBER_NOT_LEARNER,
 };
+use crate::error::PeerError;
 use crate::http::{Dialer, HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
 use crate::io::Connector;
 use crate::local::{HashKv, LeaseInfo, MemberInfo, PeerIdentity};
@@ -15,6 +16,7 @@ use crate::startup::NO_DATA;
 use crate::url::Url;
 use api::pb::etcdserverpb as pb;
 use api::pb::leasepb;
+use api::pb::oxetcdpb::DialFailure;
 use api::{ClusterId, LeaseId, MemberId, Revision};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -22,7 +24,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 use prost::Message as _;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -35,31 +36,6 @@ const LEASE_RESPONSE_MAX: usize = 100 << 20;
 const IDLE_MAX: usize = 1024;
 /// Maximum size in bytes of a member list response.
 const MEMBERS_MAX: usize = 16 << 20;
-
-/// The error of a request to another member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerError {
-    /// The peer was unreachable, timed out or sent an invalid response. Another URL may succeed.
-    Failed(String),
-    /// The peer rejected the request with this etcd error.
-    Rejected(api::Error),
-}
-
-impl fmt::Display for PeerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            PeerError::Failed(err) => f.write_str(err),
-            PeerError::Rejected(err) => f.write_str(err.message()),
-        }
-    }
-}
-impl std::error::Error for PeerError {}
-
-impl From<String> for PeerError {
-    fn from(err: String) -> Self {
-        PeerError::Failed(err)
-    }
-}
 
 /// An HTTP client for requests to other members.
 ///
@@ -101,7 +77,7 @@ impl BufferedResponse {
     }
 
     pub fn unexpected(&self, context: &str) -> PeerError {
-        PeerError::Failed(format!("{context}({})", self.text()))
+        format!("{context}({})", self.text()).into()
     }
 }
 
@@ -158,9 +134,9 @@ impl PeerClient {
             Ok(result)
         };
 
-        timeout(self.timeout, exchange)
-            .await
-            .unwrap_or_else(|_| Err(format!("{url}: request timed out").into()))
+        let late =
+            |_| PeerError::Failed(DialFailure::TimedOut, format!("{url}: request timed out"));
+        timeout(self.timeout, exchange).await.map_err(late)?
     }
 }
 
@@ -446,9 +422,7 @@ async fn lease(
             Err(PeerError::Rejected(api::Error::LeaseNotFound))
         }
         // The leader may catch up on applying entries shortly, so this is retryable, as in Go etcd.
-        StatusCode::REQUEST_TIMEOUT => {
-            Err(PeerError::Failed(api::Error::TimeoutWaitAppliedIndex.to_string()))
-        }
+        StatusCode::REQUEST_TIMEOUT => Err(api::Error::TimeoutWaitAppliedIndex.to_string().into()),
         _ => Err(response.unexpected("lease: unknown error")),
     }
 }

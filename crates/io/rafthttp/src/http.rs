@@ -3,9 +3,11 @@
 //! It never negotiates `h2` with ALPN, because Go etcd's peer port advertises HTTP/2 but cannot
 //! serve it.
 
+use crate::error::{PeerError, connect_failure, format_error, request_error};
 use crate::io::{Connector, RespondingFlag, TimeoutIo};
 use crate::transport::Timeouts;
 use crate::url::Url;
+use api::pb::oxetcdpb::DialFailure;
 use bytes::{Bytes, BytesMut};
 use http::header::{HOST, PROXY_AUTHORIZATION};
 use http::{HeaderValue, Request, Response};
@@ -117,12 +119,12 @@ impl HttpClient {
     /// closed before anything was sent, the request is retried on a new one.
     ///
     /// # Errors
-    /// Returns a message for the log if connecting or sending fails.
+    /// Fails if connecting or sending fails.
     pub async fn send(
         &mut self,
         url: &Url,
         mut request: Request<OutgoingBody>,
-    ) -> Result<Response<Incoming>, String> {
+    ) -> Result<Response<Incoming>, PeerError> {
         self.set_host_and_proxy(url, &mut request).map_err(|e| e.to_string())?;
 
         if let Some(mut sender) = self.reusable(url).await {
@@ -130,13 +132,13 @@ impl HttpClient {
                 Ok(response) => return Ok(self.cache(url, sender, response)),
                 Err(mut e) => match e.take_message() {
                     Some(unsent) => request = unsent,
-                    None => return Err(format_error(e.error())),
+                    None => return Err(request_error(e.error())),
                 },
             }
         }
 
         let mut sender = self.dial(url).await?;
-        let response = sender.send_request(request).await.map_err(|e| format_error(&e))?;
+        let response = sender.send_request(request).await.map_err(|e| request_error(&e))?;
         Ok(self.cache(url, sender, response))
     }
 
@@ -183,13 +185,11 @@ impl HttpClient {
         response
     }
 
-    async fn dial(&self, url: &Url) -> Result<SendRequest<OutgoingBody>, String> {
+    async fn dial(&self, url: &Url) -> Result<SendRequest<OutgoingBody>, PeerError> {
         let connecting = timeout(self.dialer.timeout, self.dialer.connector.connect(url));
-        let io = match connecting.await {
-            Ok(Ok(io)) => io,
-            Ok(Err(e)) => return Err(format!("dial {url}: {e}")),
-            Err(_) => return Err(format!("dial {url}: i/o timeout")),
-        };
+        let timed_out = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "i/o timeout"));
+        let failed = |e| PeerError::Failed(connect_failure(&e), format!("dial {url}: {e}"));
+        let io = connecting.await.unwrap_or_else(timed_out).map_err(failed)?;
 
         let io = TokioIo::new(TimeoutIo::new(
             io,
@@ -201,7 +201,7 @@ impl HttpClient {
             .title_case_headers(true)
             .handshake(io)
             .await
-            .map_err(|e| format_error(&e))?;
+            .map_err(|e| request_error(&e))?;
 
         // The connection task exits once the sender and all bodies are dropped.
         tokio::spawn(connection);
@@ -226,17 +226,6 @@ impl HttpClient {
     }
 }
 
-/// Formats an error together with its source.
-pub(crate) fn format_error(e: &hyper::Error) -> String {
-    let Some(cause) = std::error::Error::source(e) else { return e.to_string() };
-
-    // With TLS 1.3, a rejection of the client certificate arrives only with the first read.
-    match cause.downcast_ref::<io::Error>().map(tls::format_error) {
-        Some(text) if tls::alert(&text).is_some() => text,
-        _ => format!("{e}: {cause}"),
-    }
-}
-
 /// Returns the next data chunk of `body`, or `None` at its end.
 pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<Result<Bytes, hyper::Error>> {
     loop {
@@ -254,12 +243,12 @@ pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<Result<Bytes, hype
 ///
 /// # Errors
 /// Fails if the body exceeds `max` bytes or is truncated.
-pub(crate) async fn read_body(mut body: Incoming, max: usize) -> Result<Bytes, String> {
+pub(crate) async fn read_body(mut body: Incoming, max: usize) -> Result<Bytes, PeerError> {
     let mut buffer = BytesMut::new();
     while let Some(data) = next_chunk(&mut body).await {
-        let data = data.map_err(|e| format_error(&e))?;
+        let data = data.map_err(|e| PeerError::Failed(DialFailure::Truncated, format_error(&e)))?;
         if data.len() > max - buffer.len() {
-            return Err(format!("response body exceeds {max} bytes limit"));
+            return Err(format!("response body exceeds {max} bytes limit").into());
         }
         buffer.extend_from_slice(&data);
     }

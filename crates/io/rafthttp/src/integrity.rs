@@ -9,8 +9,9 @@
 //! | `GET /oxetcd/v1/backup-secret` | the key of the MACs in a backup's names, or nothing |
 
 use crate::check::not_from_member;
-use crate::client::{PeerClient, PeerError, request, versions};
-use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, format_error, next_chunk, read_body};
+use crate::client::{PeerClient, request, versions};
+use crate::error::{PeerError, format_error};
+use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, next_chunk, read_body};
 use crate::serve::{Body, PeerResponse, RequestHandler, error, not_allowed, plain};
 use crate::url::Url;
 use bytes::Bytes;

@@ -22,6 +22,7 @@
 //! | `integrity` | oxetcd's own endpoints, for comparing, repairing and inspecting members |
 //! | `startup` | the peer port of a process that does not run a member yet |
 //! | `bulk` | progress of long incoming transfers |
+//! | `error` | why a request to a peer has failed |
 //! | `secure` | TLS |
 //! | `http`, `io`, `link`, `meters` | connections, deadlines, per-peer state, counters |
 //!
@@ -59,6 +60,7 @@ pub mod codec;
 pub mod decoders;
 mod direct;
 mod endpoints;
+mod error;
 mod http;
 mod integrity;
 mod io;
@@ -81,9 +83,10 @@ mod url;
 
 pub use check::NOT_FROM_MEMBER;
 pub use client::{
-    PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members,
+    PeerClient, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members,
     members_if_joined, post_message, promote, renew_lease, versions,
 };
+pub use error::PeerError;
 pub use integrity::{backup_secret, database, inspection, status};
 pub use io::{Acceptor, BoxedIo, Connecting, Connector, Plain};
 pub use local::{

@@ -108,7 +108,7 @@ async fn post(
     let request = request(link, "/raft", "application/protobuf", OutgoingBody::full(body));
 
     let exchange = async {
-        let response = client.send(url, request).await?;
+        let response = client.send(url, request).await.map_err(|e| e.to_string())?;
         check_post_response(link, url, response).await
     };
     match timeout(RESPONSE_TIMEOUT, exchange).await {
@@ -145,7 +145,7 @@ pub(crate) async fn check_post_response(
     response: Response<Incoming>,
 ) -> Result<(), PostError> {
     let (head, body) = response.into_parts();
-    let body = read_body(body, RESPONSE_MAX).await?;
+    let body = read_body(body, RESPONSE_MAX).await.map_err(|e| e.to_string())?;
     let text = String::from_utf8_lossy(&body);
 
     // Only the text shows a removal, because proxies send 403 too, and so does a different member

@@ -85,9 +85,10 @@ async fn probe(
 
     let begin = Instant::now();
     let exchange = async {
-        let response = client.send(url, request).await?;
+        let response = client.send(url, request).await.map_err(|e| e.to_string())?;
         let status = response.status();
-        let body = read_body(response.into_body(), RESPONSE_MAX).await?;
+        let body =
+            read_body(response.into_body(), RESPONSE_MAX).await.map_err(|e| e.to_string())?;
         Ok::<_, String>((status, body))
     };
     let probe_timeout = link.shared.dialer.timeout + link.shared.timeouts.read;

@@ -11,7 +11,8 @@
 
 use crate::check::{from_member, hex, supports_streams};
 use crate::codec::{AppDecoder, CodecError, Frame, MessageDecoder};
-use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, format_error, next_chunk, read_body};
+use crate::error::format_error;
+use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, next_chunk, read_body};
 use crate::link::Link;
 use crate::pipeline::precondition_error;
 use crate::stream::Kind;
@@ -103,7 +104,7 @@ async fn dial(link: &Link, kind: Kind) -> Result<Incoming, DialError> {
 
 async fn exchange(link: &Link, kind: Kind, url: &Url) -> Result<Incoming, DialError> {
     let mut client = HttpClient::with_timeouts(link.shared.dialer.clone(), link.shared.timeouts);
-    let response = client.send(url, request(link, kind)?).await?;
+    let response = client.send(url, request(link, kind)?).await.map_err(|e| e.to_string())?;
     from_member(response.status(), response.headers())?;
 
     match supports_streams(response.headers()) {
@@ -149,7 +150,7 @@ async fn handle_error_response(link: &Link, response: Response<Incoming>) -> Str
         StatusCode::PRECONDITION_FAILED => {
             match read_body(response.into_body(), RESPONSE_MAX).await {
                 Ok(body) => precondition_error(link, &body),
-                Err(err) => err,
+                Err(err) => err.to_string(),
             }
         }
         other => format!("unhandled http status {}", other.as_u16()),

@@ -4,7 +4,8 @@
 use crate::bulk::BulkTransfer;
 use crate::check::{CLUSTER_ID, RAFT_TO, SERVER_VERSION, hex, parse_hex};
 use crate::codec::{Frame, MESSAGE_MAX, MessageDecoder};
-use crate::http::{format_error, next_chunk};
+use crate::error::format_error;
+use crate::http::next_chunk;
 use crate::local::DbSnapshotSink;
 use crate::meters::Meter;
 use crate::serve::{

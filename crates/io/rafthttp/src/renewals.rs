@@ -7,8 +7,9 @@
 //! for apply. The response ends after a second, and a lease without a result must be renewed again.
 
 use crate::check::from_member;
-use crate::client::{PeerClient, PeerError, request};
-use crate::http::{OutgoingBody, format_error, next_chunk};
+use crate::client::{PeerClient, request};
+use crate::error::{PeerError, format_error};
+use crate::http::{OutgoingBody, next_chunk};
 use crate::local::ForwardedLeaseError;
 use crate::serve::{AbortConnection, Body, PeerResponse, RequestHandler};
 use crate::url::Url;

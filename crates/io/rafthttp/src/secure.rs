@@ -1,8 +1,10 @@
 //! TLS for peer connections. ALPN is not used, because this transport supports only HTTP/1 and a
 //! peer would pick `h2` if it were offered.
 
+use crate::error::{PeerError, alert_failure};
 use crate::io::{Acceptor, BoxedIo, Connecting, Connector, connect_plain, tcp, tcp_to};
 use crate::url::{Scheme, Url};
+use api::pb::oxetcdpb::DialFailure;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -43,9 +45,8 @@ impl Connector for PeerConnector {
         Box::pin(async move {
             let raw: BoxedIo = match (proxy, url.scheme) {
                 (Some(proxy), _) => {
-                    let failed = |e: io::Error| {
-                        io::Error::new(e.kind(), format!("proxyconnect {}: {e}", proxy.host))
-                    };
+                    // The kind of a proxy's failure is dropped, because it is not the peer's.
+                    let failed = |e| io::Error::other(format!("proxyconnect {}: {e}", proxy.host));
                     state.connect_through(proxy, &url).await.map_err(failed)?
                 }
                 (None, Scheme::Unix | Scheme::Unixs) => {
@@ -68,22 +69,35 @@ impl Connector for PeerConnector {
     }
 }
 
-/// Converts a failed handshake. Unless the connection was merely closed, the text contains `tls: `,
-/// by which a member tells a running peer from a lost one. Not all of Go's messages have that.
+/// Converts a failed handshake.
 fn handshake_error(error: tls::HandshakeError) -> io::Error {
-    let is_closed = error.reason == tls::HandshakeErrorKind::Closed;
+    use tls::HandshakeErrorKind as K;
+
+    let kind = match &error.reason {
+        K::Closed => DialFailure::Other,
+        K::Alert(alert) => alert_failure(alert),
+        K::NotTls | K::Other => DialFailure::Tls,
+        K::UnknownAuthority | K::OutsideValidity | K::HostnameMismatch | K::InvalidCertificate => {
+            DialFailure::PeerUntrusted
+        }
+    };
+
+    // Not all of Go's messages name TLS.
     let prefix = match error.peer_cert {
-        _ if error.text.contains("tls: ") || is_closed => "",
+        _ if error.text.contains("tls: ") || error.reason == K::Closed => "",
         Some(_) => "tls: failed to verify certificate: ",
         None => "tls: ",
     };
-    io::Error::other(format!("{prefix}{}", error.text))
+    io::Error::other(PeerError::Failed(kind, format!("{prefix}{}", error.text)))
 }
 
 impl ConnectorState {
     async fn encrypt(&self, host: &str, raw: BoxedIo) -> io::Result<BoxedIo> {
         let client = self.client.get_or_init(|| Client::new(self.live.clone(), &[]));
-        let client = client.as_ref().map_err(|err| io::Error::other(err.clone()))?;
+        // That fails if there is no CA to trust.
+        let untrusted =
+            |text| io::Error::other(PeerError::Failed(DialFailure::PeerUntrusted, text));
+        let client = client.as_ref().map_err(|text| untrusted(text.clone()))?;
 
         let host = gocompat::without_zone(host);
         let stream = client.handshake(host, raw).await.map_err(handshake_error)?;

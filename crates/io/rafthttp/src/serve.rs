@@ -168,7 +168,7 @@ async fn serve(shared: Arc<Shared>, io: BoxedIo, activity: Arc<Activity>) -> Res
         .title_case_headers(true)
         .serve_connection(io, service)
         .await
-        .map_err(|e| super::http::format_error(&e))
+        .map_err(|e| crate::error::format_error(&e))
 }
 
 // Requests
@@ -335,7 +335,7 @@ impl RequestHandler {
         let mut transfer = self.shared.bulk.begin();
 
         while let Some(data) = next_chunk(&mut body).await {
-            let data = data.map_err(|e| BodyError::Truncated(super::http::format_error(&e)))?;
+            let data = data.map_err(|e| BodyError::Truncated(crate::error::format_error(&e)))?;
             if data.len() > max - buffer.len() {
                 return Err(BodyError::TooLong);
             }

@@ -194,7 +194,7 @@ async fn post(
 
     let exchange = async {
         let post = request(link, "/raft/snapshot", "application/octet-stream", body);
-        let response = client.send(url, post).await?;
+        let response = client.send(url, post).await.map_err(|e| e.to_string())?;
         match timeout(BODY_TIMEOUT, check_post_response(link, url, response)).await {
             Ok(checked) => checked,
             Err(_) => {

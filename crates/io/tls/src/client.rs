@@ -139,6 +139,8 @@ pub enum HandshakeErrorKind {
     OutsideValidity,
     /// The certificate is not valid for the requested host.
     HostnameMismatch,
+    /// The certificate is not accepted for another reason.
+    InvalidCertificate,
     /// The server sent a TLS alert. Holds Go's description of it.
     Alert(String),
     /// Any other handshake failure.
@@ -175,6 +177,7 @@ impl HandshakeErrorKind {
         use rustls::Error as E;
         match error {
             E::InvalidMessage(_) => HandshakeErrorKind::NotTls,
+            E::InvalidCertificate(_) => HandshakeErrorKind::InvalidCertificate,
             E::AlertReceived(alert) => HandshakeErrorKind::Alert(alert_text(*alert)),
             _ => HandshakeErrorKind::Other,
         }

@@ -143,7 +143,7 @@ impl Verifier {
                 (HandshakeErrorKind::OutsideValidity, CertificateError::Expired)
             }
             VerifyError::Hostname(_) => (HandshakeErrorKind::HostnameMismatch, BAD_CERTIFICATE),
-            _ => (HandshakeErrorKind::Other, BAD_CERTIFICATE),
+            _ => (HandshakeErrorKind::InvalidCertificate, BAD_CERTIFICATE),
         };
 
         self.report.0.lock().reason = Some(reason);

@@ -5,6 +5,7 @@ use super::node::{CLUSTER_ID, Node};
 use super::world::{Event, Packet, World};
 use crate::model::MAX_LEARNERS;
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::DialFailure;
 use api::{ClusterId, MemberId};
 use disk::Crash;
 use member::join::{ClusterView, Joiner, PeerState, PeerStates, Step, has_started};
@@ -206,7 +207,7 @@ impl World {
                     status: Some(Box::new(process.member.peer_status())),
                 })
             } else {
-                PeerState::Unreachable("simulated failure".into())
+                PeerState::Unreachable(DialFailure::Other, "simulated failure".into())
             };
             states.insert(member.peer_ur_ls[0].clone(), state);
         }

@@ -9,6 +9,7 @@ use super::machine::{
 };
 use crate::rng::Rng;
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::DialFailure;
 use api::raft::Message;
 use api::{ClusterId, Identity, LogIndex, MemberId};
 use disk::{Crash, SimDisk};
@@ -451,7 +452,9 @@ impl World {
                 has_quorum: self.has_quorum(process),
                 status: Some(Box::new(process.member.peer_status())),
             }),
-            State::Down { .. } | State::Repairing(_) => PeerState::Unreachable("no member".into()),
+            State::Down { .. } | State::Repairing(_) => {
+                PeerState::Unreachable(DialFailure::Other, "no member".into())
+            }
         }
     }
 

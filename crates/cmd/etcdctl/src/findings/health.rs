@@ -5,6 +5,7 @@ use super::finding::Severity::{Critical, Note, Warning};
 use super::finding::{Finding, cluster_finding};
 use super::space::high_index_percent;
 use super::trust::{DAYS_CRITICAL, DAYS_WARNING};
+use crate::model::texts::is_alarm_or_no_leader;
 use crate::model::{Diagnostics, FENCED, Member, Scrape, State, WAITING_FOR_ENTRIES, states};
 use crate::output::text::age;
 
@@ -60,9 +61,7 @@ pub(super) fn check_status(
     }
 
     // Other rules report alarms and a missing leader.
-    let is_reported =
-        |error: &str| ["NOSPACE", "CORRUPT", "no leader"].iter().any(|text| error.contains(text));
-    for error in state.errors.iter().filter(|error| !is_reported(error)) {
+    for error in state.errors.iter().filter(|error| !is_alarm_or_no_leader(error)) {
         let problem = format!("member reports: {error}");
         findings.push(member.finding(Warning, "errors", problem, "see docs/reference/errors.md"));
     }

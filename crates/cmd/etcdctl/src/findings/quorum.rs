@@ -6,6 +6,7 @@ use super::reachability;
 use crate::model::{
     Diagnostics, Member, clusters, is_leaderless_by_metrics, links, states, voters, withholds_vote,
 };
+use client::Cause;
 use std::collections::BTreeSet;
 
 /// Remedy for a lost quorum. It does not say which surviving member to recover from, because only
@@ -91,8 +92,7 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
         Some(cluster_finding(Critical, "quorum", problem, remedy))
     } else if has_no_status && let Some(member) = diagnostics.current().find(|m| m.needs_login) {
         let (mut cause, mut remedy) = member.failure().unwrap_or_default();
-        let has_user = diagnostics.connection_flags.contains(" --user=");
-        if has_user && cause == "authentication is enabled" {
+        if diagnostics.has_login && member.cause.as_ref().is_some_and(is_anonymous) {
             cause = "the login did not complete";
             remedy = "a login needs a working quorum; check the members' /readyz and their logs";
         }
@@ -114,6 +114,11 @@ fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
     } else {
         None
     }
+}
+
+/// Returns whether a request was rejected because it named no user.
+fn is_anonymous(cause: &Cause) -> bool {
+    matches!(cause, Cause::Rejected { message, .. } if message == api::Error::UserEmpty.message())
 }
 
 /// Returns a finding if fewer than a quorum of the listed voters responded.
@@ -159,7 +164,8 @@ fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
     }
 
     // Only a refused connection suggests that no process runs. Anything else may be a partition.
-    let possibly_running = silent().filter(|member| !describe(member).contains("refused")).count();
+    let possibly_running =
+        silent().filter(|member| !links::is_refused(diagnostics, member)).count();
     if possibly_running >= quorum {
         let problem = format!(
             "quorum is lost as seen from here: {up} of {all} voters are up, {quorum} are needed. \
@@ -211,7 +217,7 @@ fn no_single_leader(diagnostics: &Diagnostics, leaders: &BTreeSet<u64>) -> Optio
 
 #[cfg(test)]
 mod tests {
-    use super::HUNG_QUORUM_REMEDY;
+    use super::{Cause, HUNG_QUORUM_REMEDY};
     use crate::findings::tests::*;
 
     #[test]
@@ -251,6 +257,12 @@ mod tests {
             member.state = Err("request timed out; check it".into());
         }
         assert!(diagnose(&diagnostics)[0].remedy.starts_with("first check on their machines"));
+
+        // The name of a member is no evidence, but a refused connection is.
+        diagnostics.members[1].name = "refused".into();
+        assert!(diagnose(&diagnostics)[0].remedy.starts_with("first check on their machines"));
+        diagnostics.members[1].cause = Some(Cause::Refused);
+        assert!(diagnose(&diagnostics)[0].remedy.starts_with("start the members"));
     }
 
     #[test]
@@ -284,11 +296,12 @@ mod tests {
 
     #[test]
     fn user_flag_is_suggested_only_if_it_is_missing() {
-        for (flags, is_suggested) in [("", true), (" --user=root", false)] {
+        for (has_login, is_suggested) in [(false, true), (true, false)] {
             let state = Err("authentication is enabled; pass --user=NAME".into());
+            let cause = Some(Cause::rejected(&api::Error::UserEmpty));
             let diagnostics = Diagnostics {
-                members: vec![Member { state, needs_login: true, ..Member::default() }],
-                connection_flags: flags.into(),
+                members: vec![Member { state, cause, needs_login: true, ..Member::default() }],
+                has_login,
                 ..Diagnostics::default()
             };
 

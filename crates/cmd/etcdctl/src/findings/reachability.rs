@@ -6,6 +6,7 @@ use super::finding::{Finding, cluster_finding, names};
 use crate::model::liveness::is_host_outside;
 use crate::model::{Diagnostics, Liveness, Member, is_leaderless_by_metrics, links};
 use api::pb::oxetcdpb::PeerProcess;
+use client::Cause;
 
 /// Reports each member that has not responded, unless one of `findings` already explains that.
 pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
@@ -52,8 +53,7 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 /// Describes a member that has not responded, such as `down for 5 min (connection refused)`.
 pub(super) fn describe_silence(diagnostics: &Diagnostics, member: &Member) -> String {
     // Behind a port-forward, this host's error says nothing about the member.
-    let mut links = diagnostics.members.iter().filter_map(|peer| peer.link_to(member.id));
-    let cause = match (links.find(|link| !link.dial_error.is_empty()), member.failure()) {
+    let cause = match (links::failed_link(diagnostics, member), member.failure()) {
         (Some(link), _) => link.dial_error.clone(),
         (None, Some((cause, _))) => format!("{}: {cause}", member.endpoint),
         (None, None) => return member.condition(),
@@ -121,8 +121,8 @@ fn check_hidden(diagnostics: &Diagnostics, hidden: &[&Member], findings: &mut Ve
         let (cause, remedy) = member.failure().unwrap_or_default();
         let problem =
             format!("it is running, but this host cannot use {}: {cause}", member.endpoint);
-        let remedy = match cause {
-            "connection refused" => "check its --listen-client-urls and --advertise-client-urls",
+        let remedy = match member.cause {
+            Some(Cause::Refused) => "check its --listen-client-urls and --advertise-client-urls",
             _ => remedy,
         };
         findings.push(member.finding(Warning, "reach", problem, remedy));

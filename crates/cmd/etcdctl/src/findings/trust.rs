@@ -6,7 +6,8 @@
 use super::finding::Severity::{Critical, Note, Warning};
 use super::finding::{Finding, cluster_finding, names};
 use crate::model::links::{GUESSED_REASON, links, rejections};
-use crate::model::{Diagnostics, Member};
+use crate::model::{Diagnostics, Member, texts};
+use api::pb::oxetcdpb::DialFailure;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A certificate that expires in fewer than this many days is reported as a warning.
@@ -82,8 +83,8 @@ fn check_links(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let pair = [dialer.id, peer.id];
         let is_untrusted =
             rejections(diagnostics).any(|r| pair.contains(&r.holder) && pair.contains(&r.verifier));
-        let is_only_slow = link.outage.is_none()
-            && ["timed out", "timeout"].iter().any(|text| link.dial_error.ends_with(text));
+        let is_only_slow =
+            link.outage.is_none() && texts::dial_failure(link) == Some(DialFailure::TimedOut);
         if !follows_leader(dialer) || !follows_leader(peer) || is_untrusted || is_only_slow {
             continue;
         }

@@ -2,7 +2,7 @@
 //! share of the timeout. In the doctor, a member that appears to work gets a whole request timeout
 //! for each step, because it may only have a slow disk.
 
-use super::scrape::{METRICS_TIMED_OUT, metrics, parse_metrics};
+use super::scrape::{metrics, parse_metrics};
 use super::{
     Diagnostics, Hash, Liveness, Member, Scrape, State, heartbeats, liveness, stalls, usage,
 };
@@ -31,6 +31,7 @@ const INSPECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const WINDOW: Duration = Duration::from_secs(1);
 /// The members' default request timeout, below which they count no delay as a stall.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+const METRICS_TIMED_OUT: &str = "request timed out";
 /// Message for a member whose relayed inspection has no status.
 const HUNG_HINT: &str = "its process runs, but does not report its status; check its log, its disk \
                          and its CPU";
@@ -506,7 +507,9 @@ async fn query_member(
     if response.is_some() {
         let _ = tokio::time::timeout(share * 4, page.as_mut()).await;
     }
-    let scrape = page.take_output().unwrap_or_else(|| Err(METRICS_TIMED_OUT.into()));
+    let page = page.take_output();
+    let has_timed_out = page.is_none();
+    let scrape = page.unwrap_or_else(|| Err(METRICS_TIMED_OUT.into()));
 
     // The login and the status may both wait for a disk sync.
     let status_timeout = step_timeout(&scrape, share * 3, timeouts.request);
@@ -520,8 +523,8 @@ async fn query_member(
     let Some(response) = response else {
         // Hints quote the timeout.
         let context = HintContext { timeout: status_timeout, ..context.clone() };
-        return without_status(Member { scrape, ..member }, &short_client, &context, share * 2)
-            .await;
+        let member = Member { scrape, has_timed_out, ..member };
+        return without_status(member, &short_client, &context, share * 2).await;
     };
 
     let mut member = with_status(member, response, scrape);
@@ -566,10 +569,10 @@ async fn without_status(
     context: &HintContext,
     timeout: Duration,
 ) -> Member {
-    let mut failures = context.config.failures.list();
-    failures.retain(|failure| failure.endpoint == member.endpoint);
-    let is_hung = failures.iter().any(|failure| matches!(failure.cause, Cause::NoResponse));
-    let is_rejected = failures.iter().any(|f| matches!(f.cause, Cause::Rejected { .. }));
+    let mut failures = context.config.failures.list().into_iter();
+    let cause = failures.find(|f| f.endpoint == member.endpoint).map(|failure| failure.cause);
+    let is_hung = cause == Some(Cause::NoResponse);
+    let is_rejected = matches!(cause, Some(Cause::Rejected { .. }));
 
     // Without a leader there is no token, but oxetcd accepts the password itself.
     if (is_hung || is_rejected)
@@ -583,8 +586,8 @@ async fn without_status(
 
     let explained = tokio::time::timeout(timeout, hints::explain(context, &member.endpoint)).await;
     let reason = explained.unwrap_or_else(|_| "request timed out; check the etcd process".into());
-    let needs_login = failures.iter().any(|failure| is_auth_failure(&failure.cause));
-    Member { state: Err(reason), is_hung, needs_login, ..member }
+    let needs_login = cause.as_ref().is_some_and(is_auth_failure);
+    Member { state: Err(reason), cause, is_hung, needs_login, ..member }
 }
 
 fn is_auth_failure(cause: &Cause) -> bool {

@@ -114,7 +114,7 @@ mod tests {
                 is_listed: true,
                 is_hung,
                 state: Err("timed out".into()),
-                scrape: Err(METRICS_TIMED_OUT.into()),
+                has_timed_out: true,
                 ..Member::default()
             };
 

@@ -1,7 +1,8 @@
 //! Interprets the members' attempts to open a new connection to each peer.
 
-use super::{Diagnostics, Member};
-use api::pb::oxetcdpb::PeerLink;
+use super::{Diagnostics, Member, texts};
+use api::pb::oxetcdpb::{DialFailure, PeerLink};
+use client::Cause;
 
 /// The reason that is shown if a peer gives none.
 pub const GUESSED_REASON: &str = "wrong address in certificate?";
@@ -18,44 +19,39 @@ pub struct Rejection<'a> {
 
 /// Interprets the error with which `dialer` failed to connect to a peer.
 fn rejection<'a>(dialer: &Member, link: &'a PeerLink) -> Option<Rejection<'a>> {
-    let is_latent = link.outage.is_none();
-
-    let error = &link.dial_error;
-    let own_verdict = error.split_once("x509: ").or(error.split_once("to verify certificate: "));
-    if let Some((_, reason)) = own_verdict {
-        return Some(Rejection { holder: link.member_id, verifier: dialer.id, reason, is_latent });
-    }
-
-    let reason = match error.split_once("remote error: tls: ") {
-        Some((_, alert)) => alert,
+    let reason = texts::certificate_problem(&link.dial_error);
+    let (holder, verifier, reason) = match texts::dial_failure(link)? {
+        DialFailure::PeerUntrusted => (link.member_id, dialer.id, reason),
+        DialFailure::DialerUntrusted => (dialer.id, link.member_id, reason),
         // A peer checks the dialer's address after the handshake, and sends no alert.
-        None if is_closed_after_handshake(dialer, link) => GUESSED_REASON,
-        None => return None,
+        DialFailure::Closed if uses_tls(dialer, link) => {
+            (dialer.id, link.member_id, GUESSED_REASON)
+        }
+        _ => return None,
     };
-    let rejection = Rejection { holder: dialer.id, verifier: link.member_id, reason, is_latent };
-    reason.contains("certificate").then_some(rejection)
+    Some(Rejection { holder, verifier, reason, is_latent: link.outage.is_none() })
 }
 
-/// Returns whether the peer completed a TLS handshake, and then closed the connection without a
-/// response.
-fn is_closed_after_handshake(dialer: &Member, link: &PeerLink) -> bool {
-    // How hyper reports that depends on the timing, and on whether the peer runs Go etcd. Errors
-    // before the end of the handshake begin with "dial".
-    const PREFIXES: [&str; 5] = [
-        "connection closed",
-        "connection error",
-        "channel closed",
-        "operation was canceled",
-        "error writing",
-    ];
+/// Returns whether all URLs that `dialer` has for the peer use TLS.
+fn uses_tls(dialer: &Member, link: &PeerLink) -> bool {
+    let mut peers = dialer.state.iter().flat_map(|state| &state.members);
+    let peer = peers.find(|peer| peer.id == link.member_id);
+    peer.is_some_and(|peer| peer.peer_ur_ls.iter().all(|url| url.starts_with("https:")))
+}
 
-    let Ok(state) = &dialer.state else { return false };
-    let Some(peer) = state.members.iter().find(|peer| peer.id == link.member_id) else {
-        return false;
-    };
+/// Returns the first link over which a peer has failed to connect to `member`.
+pub fn failed_link<'a>(diagnostics: &'a Diagnostics, member: &Member) -> Option<&'a PeerLink> {
+    let mut links = diagnostics.members.iter().filter_map(|peer| peer.link_to(member.id));
+    links.find(|link| !link.dial_error.is_empty())
+}
 
-    let uses_tls = peer.peer_ur_ls.iter().all(|url| url.starts_with("https:"));
-    uses_tls && PREFIXES.iter().any(|prefix| link.dial_error.starts_with(prefix))
+/// Returns whether no process listens at the address of `member`. A peer's attempt counts first,
+/// because behind a port-forward, this host's error says nothing about the member.
+pub fn is_refused(diagnostics: &Diagnostics, member: &Member) -> bool {
+    match failed_link(diagnostics, member) {
+        Some(link) => texts::dial_failure(link) == Some(DialFailure::Refused),
+        None => member.cause == Some(Cause::Refused),
+    }
 }
 
 /// Returns whether a certificate was rejected when `dialer` connected to member `id`.

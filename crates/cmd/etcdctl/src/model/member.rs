@@ -1,11 +1,11 @@
 //! What is known of one member.
 
 use super::Scrape;
-use super::scrape::METRICS_TIMED_OUT;
 use crate::output::text::{age, size};
 use crate::session::metrics::{Interval, Metrics};
 use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{Outage, PeerLink};
+use client::Cause;
 use std::time::{Duration, Instant};
 
 /// Data collected from one member, or from an endpoint that belongs to no listed member.
@@ -26,6 +26,10 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     /// If the data below was relayed by another member: why `endpoint` did not respond.
     pub direct_error: Option<String>,
+    /// The typed reason for which `endpoint` did not return the status, if the client has one.
+    pub cause: Option<Cause>,
+    /// Whether the request for the status has failed, and that for the metrics has timed out.
+    pub has_timed_out: bool,
     /// What the other members know of this one.
     pub liveness: Liveness,
     /// Whether the process has accepted a request for its status, and has not responded.
@@ -203,7 +207,7 @@ impl Member {
 
     /// Returns whether the member has neither refused nor served this host's requests.
     pub(super) fn is_silent(&self) -> bool {
-        self.state.is_err() && self.scrape.as_ref().is_err_and(|e| e == METRICS_TIMED_OUT)
+        self.state.is_err() && self.has_timed_out
     }
 
     /// Returns the sum of a metric's series, if the member has exported it.
@@ -276,6 +280,8 @@ impl Default for Member {
             is_namespaced: false,
             peer_urls: Vec::new(),
             direct_error: None,
+            cause: None,
+            has_timed_out: false,
             liveness: Liveness::Unknown,
             is_hung: false,
             is_sending: false,

@@ -23,6 +23,7 @@ mod sampler;
 mod scrape;
 pub mod stalls;
 mod summary;
+pub mod texts;
 pub mod usage;
 
 pub use self::member::{FENCED, Hash, Liveness, Member, Quota, State, WAITING_FOR_ENTRIES};

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// Minimum number of samples for a histogram's p99 to be meaningful.
 const OBSERVATIONS_MIN: f64 = 20.0;
-pub(super) const METRICS_TIMED_OUT: &str = "request timed out";
 
 /// Data obtained by fetching a member's `/metrics`, including its clock and TLS certificate.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -1,6 +1,7 @@
 //! Facts about the whole cluster. The doctor, `top` and the console all take them from here, so
 //! that they agree.
 
+use super::texts::parse_alarm;
 use super::{Member, Quota, State};
 use crate::session::globals::Ctl;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,8 @@ pub struct Diagnostics {
     pub unhashed: Vec<String>,
     /// The user's connection flags for the commands in remedies, each preceded by a space.
     pub connection_flags: String,
+    /// Whether the command has a user name and a password.
+    pub has_login: bool,
 }
 
 impl Diagnostics {
@@ -26,6 +29,7 @@ impl Diagnostics {
             is_listed: members.iter().any(|member| member.is_listed),
             members,
             connection_flags: ctl.context.connection_flags.clone(),
+            has_login: ctl.context.config.user.is_some(),
             ..Diagnostics::default()
         }
     }
@@ -122,14 +126,4 @@ pub fn voters(diagnostics: &Diagnostics) -> impl Iterator<Item = &Member> {
 
 pub fn clusters(diagnostics: &Diagnostics) -> BTreeSet<u64> {
     states(diagnostics).map(|(_, state)| state.cluster).collect()
-}
-
-/// Parses an entry of the Status errors into the alarm type and the ID of the member that raised
-/// it.
-fn parse_alarm(error: &str) -> Option<(String, u64)> {
-    let (raiser, alarm) = error.split_once("alarm:")?;
-
-    // Protobuf's text format omits an ID of 0.
-    let id = if raiser.is_empty() { "0" } else { raiser.strip_prefix("memberID:")? };
-    Some((alarm.trim().to_owned(), id.trim().parse().ok()?))
 }

@@ -286,7 +286,7 @@ pub struct SizeResponse {
     /// The 10 largest keys at any depth, counting their history, largest first.
     #[prost(message, repeated, tag = "5")]
     pub largest_keys: ::prost::alloc::vec::Vec<PrefixSize>,
-    /// The depth of the children. It is 0 from oxetcd 0.1.0, which sets only the first three fields.
+    /// The depth of the children.
     #[prost(uint32, tag = "6")]
     pub depth: u32,
 }
@@ -445,7 +445,7 @@ pub struct Inspection {
     /// Set if the member advertises other peer URLs than the member list has for it.
     #[prost(message, optional, tag = "7")]
     pub relocation: ::core::option::Option<Relocation>,
-    /// Not set by oxetcd 0.1.0, also if that only relays the inspection.
+    /// Not set if the member has not listed its clients in time.
     #[prost(message, optional, tag = "8")]
     pub clients: ::core::option::Option<ClientReport>,
     #[prost(message, repeated, tag = "9")]
@@ -741,6 +741,9 @@ pub struct PeerLink {
     /// What responded on the new connection.
     #[prost(enumeration = "PeerProcess", tag = "4")]
     pub process: i32,
+    /// The kind of dial_error. Not set by oxetcd 0.2.0, also if that only relays the inspection.
+    #[prost(enumeration = "DialFailure", tag = "5")]
+    pub dial_failure: i32,
 }
 impl ::prost::Name for PeerLink {
     const NAME: &'static str = "PeerLink";
@@ -768,6 +771,61 @@ impl ::prost::Name for Outage {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/oxetcdpb.Outage".into()
+    }
+}
+/// Why a request to a peer has failed. The dialer is the member that has sent it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DialFailure {
+    Unspecified = 0,
+    /// None of the kinds below, such as an unknown host, a failure of a proxy, or an invalid response.
+    Other = 1,
+    /// No process listens at the peer's address.
+    Refused = 2,
+    TimedOut = 3,
+    /// The dialer does not accept the peer's certificate.
+    PeerUntrusted = 4,
+    /// The peer has sent a TLS alert about the dialer's certificate.
+    DialerUntrusted = 5,
+    /// TLS has failed for another reason, such as a peer that does not use it.
+    Tls = 6,
+    /// The connection was established, including any TLS handshake, and closed without a response.
+    Closed = 7,
+    /// The response began, but did not arrive completely.
+    Truncated = 8,
+}
+impl DialFailure {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DIAL_FAILURE_UNSPECIFIED",
+            Self::Other => "DIAL_FAILURE_OTHER",
+            Self::Refused => "DIAL_FAILURE_REFUSED",
+            Self::TimedOut => "DIAL_FAILURE_TIMED_OUT",
+            Self::PeerUntrusted => "DIAL_FAILURE_PEER_UNTRUSTED",
+            Self::DialerUntrusted => "DIAL_FAILURE_DIALER_UNTRUSTED",
+            Self::Tls => "DIAL_FAILURE_TLS",
+            Self::Closed => "DIAL_FAILURE_CLOSED",
+            Self::Truncated => "DIAL_FAILURE_TRUNCATED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DIAL_FAILURE_UNSPECIFIED" => Some(Self::Unspecified),
+            "DIAL_FAILURE_OTHER" => Some(Self::Other),
+            "DIAL_FAILURE_REFUSED" => Some(Self::Refused),
+            "DIAL_FAILURE_TIMED_OUT" => Some(Self::TimedOut),
+            "DIAL_FAILURE_PEER_UNTRUSTED" => Some(Self::PeerUntrusted),
+            "DIAL_FAILURE_DIALER_UNTRUSTED" => Some(Self::DialerUntrusted),
+            "DIAL_FAILURE_TLS" => Some(Self::Tls),
+            "DIAL_FAILURE_CLOSED" => Some(Self::Closed),
+            "DIAL_FAILURE_TRUNCATED" => Some(Self::Truncated),
+            _ => None,
+        }
     }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

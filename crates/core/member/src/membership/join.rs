@@ -21,6 +21,7 @@ use crate::membership::changes::conf_change;
 use crate::status::{MemberStatus, PeerStatus};
 use crate::{Fatal, InitialCluster, InitialMember, Joined, Layout, Provenance, repair};
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::DialFailure;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
 use api::{ClusterId, Identity, Lineage, MemberId};
 use disk::SharedDisk;
@@ -83,7 +84,7 @@ impl ClusterView {
 #[derive(Clone, Debug)]
 pub enum PeerState {
     /// The request failed with this error.
-    Unreachable(String),
+    Unreachable(DialFailure, String),
     /// The peer has no WAL and is itself looking for its cluster.
     Empty,
     Running(ClusterView),
@@ -156,6 +157,7 @@ pub enum Step<'a> {
 pub enum Obstacle {
     Unreachable {
         url: String,
+        kind: DialFailure,
         error: String,
     },
     NoCluster,
@@ -189,13 +191,15 @@ pub enum Obstacle {
 
 impl std::fmt::Display for Obstacle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        use DialFailure::{DialerUntrusted, PeerUntrusted};
+
         match self {
-            Obstacle::Unreachable { url, error } if error.contains("certificate") => write!(
+            Obstacle::Unreachable { url, kind: PeerUntrusted | DialerUntrusted, error } => write!(
                 f,
                 "{url} is running, but TLS between the members fails ({error}); check \
                  --peer-cert-file and --peer-trusted-ca-file on both"
             ),
-            Obstacle::Unreachable { url, error } => write!(
+            Obstacle::Unreachable { url, error, .. } => write!(
                 f,
                 "{url} may hold the cluster's data but is not available ({error}); start that \
                  member, and check that this is its peer URL"
@@ -604,8 +608,8 @@ impl Joiner {
         available.extend(self.former_learner_urls.iter().filter(|url| !is_initial(url)));
 
         peers.iter().find_map(|(url, state)| match state {
-            PeerState::Unreachable(error) if !available.contains(&url) => {
-                Some(Obstacle::Unreachable { url: url.clone(), error: error.clone() })
+            PeerState::Unreachable(kind, error) if !available.contains(&url) => {
+                Some(Obstacle::Unreachable { url: url.clone(), kind: *kind, error: error.clone() })
             }
             _ => None,
         })
@@ -660,7 +664,7 @@ impl Joiner {
         for url in &self.peer_urls {
             let error = match peers.get(url) {
                 None | Some(PeerState::Empty) => return None,
-                Some(PeerState::Unreachable(error)) => error.clone(),
+                Some(PeerState::Unreachable(_, error)) => error.clone(),
                 Some(PeerState::Running(_)) => "a member already runs there".to_owned(),
             };
             obstacle = Some(Obstacle::OwnUrlUnusable { url: url.clone(), error });
@@ -794,7 +798,7 @@ mod tests {
     }
 
     fn down() -> PeerState {
-        PeerState::Unreachable("refused".into())
+        PeerState::Unreachable(DialFailure::Refused, "refused".into())
     }
 
     /// Returns a joiner with the flags of initial member 1.

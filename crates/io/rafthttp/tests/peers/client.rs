@@ -55,7 +55,7 @@ async fn promote_responses_map_to_etcd_errors() {
     assert_eq!(promote(MemberId(4), Some("token")).await.unwrap().len(), 2);
 
     let text = r#"member promote: unknown error({"message":"Internal Server Error"})"#;
-    assert_eq!(promote(MemberId(4), None).await, Err(PeerError::Failed(text.to_owned())));
+    assert_eq!(promote(MemberId(4), None).await, Err(PeerError::from(text.to_owned())));
 }
 
 #[tokio::test]
@@ -94,13 +94,13 @@ async fn lease_responses_map_to_etcd_errors() {
     let text = "lease: unknown error(not a primary lessor\n)".to_owned();
     assert_eq!(
         rafthttp::renew_lease(&client, &url, LeaseId(2)).await,
-        Err(PeerError::Failed(text.clone()))
+        Err(PeerError::from(text.clone()))
     );
 
     let timed_out = E::TimeoutWaitAppliedIndex.to_string();
     assert_eq!(
         rafthttp::renew_lease(&client, &url, LeaseId(3)).await,
-        Err(PeerError::Failed(timed_out)),
+        Err(PeerError::from(timed_out)),
         "the error must be retryable"
     );
 
@@ -108,7 +108,7 @@ async fn lease_responses_map_to_etcd_errors() {
     assert_eq!((info.ttl, info.granted_ttl, info.keys.len()), (7, 14, 2));
     assert_eq!(
         rafthttp::lease_time_to_live(&client, &url, LeaseId(2), false).await,
-        Err(PeerError::Failed(text))
+        Err(PeerError::from(text))
     );
 
     let response = round_trip(&node, "POST /leases", "Host: x\r\n", &[0xff]);
@@ -168,5 +168,5 @@ async fn request_to_stopped_peer_fails() {
     let url = url(&node);
     drop(node);
 
-    assert!(matches!(rafthttp::members(&client(), &url).await, Err(PeerError::Failed(_))));
+    assert!(matches!(rafthttp::members(&client(), &url).await, Err(PeerError::Failed(..))));
 }

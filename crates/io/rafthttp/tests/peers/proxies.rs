@@ -74,7 +74,7 @@ async fn proxy_response_is_neither_a_result_nor_a_rejection() {
 /// Describes `result`, unless it is a failure after which the caller retries.
 fn belief<T: Debug>(result: Result<T, PeerError>) -> Option<String> {
     match result {
-        Err(PeerError::Failed(_)) => None,
+        Err(PeerError::Failed(..)) => None,
         other => Some(format!("{other:?}")),
     }
 }

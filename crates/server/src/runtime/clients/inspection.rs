@@ -256,14 +256,17 @@ async fn probe(client: &PeerClient, peer: &pb::Member) -> PeerLink {
     let results = join_all(urls.iter().map(|url| forward::status(client, url))).await;
 
     let mut link = PeerLink { member_id: peer.id, ..PeerLink::default() };
-    match results.into_iter().reduce(Result::or) {
-        Some(Ok(None)) => link.set_process(PeerProcess::GoEtcd),
-        Some(Ok(Some(PeerStatus::Running(_)))) => link.set_process(PeerProcess::Oxetcd),
-        Some(Ok(Some(PeerStatus::Joining { .. }))) => link.set_process(PeerProcess::Joining),
-        Some(Ok(Some(PeerStatus::Repairing { .. }))) => link.set_process(PeerProcess::Repairing),
-        Some(Ok(Some(PeerStatus::Untrusted))) => link.set_process(PeerProcess::Unknown),
-        Some(Err(e)) => link.dial_error = format!("{:.512}", e.to_string()),
-        None => link.dial_error = "it has no valid peer URL".to_owned(),
+    let no_url = || Err("it has no valid peer URL".to_owned().into());
+    match results.into_iter().reduce(Result::or).unwrap_or_else(no_url) {
+        Ok(None) => link.set_process(PeerProcess::GoEtcd),
+        Ok(Some(PeerStatus::Running(_))) => link.set_process(PeerProcess::Oxetcd),
+        Ok(Some(PeerStatus::Joining { .. })) => link.set_process(PeerProcess::Joining),
+        Ok(Some(PeerStatus::Repairing { .. })) => link.set_process(PeerProcess::Repairing),
+        Ok(Some(PeerStatus::Untrusted)) => link.set_process(PeerProcess::Unknown),
+        Err(e) => {
+            link.set_dial_failure(e.kind());
+            link.dial_error = format!("{:.512}", e.to_string());
+        }
     }
     link
 }

@@ -7,6 +7,7 @@ use crate::runtime::process::threads::spawn;
 use crate::runtime::state::inbox::Inbox;
 use crate::runtime::state::members::DialedMembers;
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::DialFailure;
 use api::{LeaseId, MemberId};
 use member::status::PeerStatus;
 use member::{Fatal, ForwardAttempt, Input, Outcome, PeerView, Principal, Request, Response};
@@ -125,23 +126,19 @@ enum NoResponse {
     Untrusted,
 }
 
-/// Returns whether `error` shows that a process runs at `url`, and that one side has rejected the
-/// other's TLS.
+/// Returns whether `error` shows that a process runs at `url`, and that TLS between the two may be
+/// why it has not responded.
 fn is_tls_rejection(url: &Url, error: &PeerError) -> bool {
-    let text = error.to_string();
-    if text.contains("tls: ") {
-        return true;
-    }
-    // A proxy that ends TLS says nothing about the member behind it.
-    if text.ends_with(rafthttp::NOT_FROM_MEMBER) {
-        return false;
-    }
+    use DialFailure as F;
 
-    // A server checks the client's certificate only after the client has finished its handshake,
-    // and may then close the connection without an alert.
-    let has_finished_handshake = url.scheme.is_tls() && !text.starts_with("dial ");
-    let is_timeout = text.contains("timed out") || text.contains("timeout");
-    has_finished_handshake && !is_timeout
+    match error.kind() {
+        F::PeerUntrusted | F::DialerUntrusted | F::Tls => true,
+        // A server checks the client's certificate only after the client has finished its
+        // handshake, and closes the connection without an alert. So does a later revocation.
+        F::Closed | F::Truncated => url.scheme.is_tls(),
+        // An invalid response may be a proxy's, which says nothing about the member behind it.
+        F::Unspecified | F::Other | F::Refused | F::TimedOut => false,
+    }
 }
 
 /// Fetches the server version of every member, including this one.
@@ -286,7 +283,7 @@ impl Sender {
             match forward_once(&self.cluster, &client, &url, principal, request).await {
                 Ok(response) => return Some(Ok(response)),
                 Err(PeerError::Rejected(e)) => return Some(Err(e)),
-                Err(PeerError::Failed(error)) => {
+                Err(PeerError::Failed(_, error)) => {
                     tracing::debug!(error, "failed to forward request to the leader; retrying");
                 }
             }
@@ -340,7 +337,7 @@ async fn forward_once(
             Ok(Response::MemberPromote(pb::MemberPromoteResponse { header, members }))
         }
 
-        other => Err(PeerError::Failed(format!("request type cannot be forwarded: {other:?}"))),
+        other => Err(format!("request type cannot be forwarded: {other:?}").into()),
     }
 }
 
@@ -358,17 +355,71 @@ pub fn member(info: MemberInfo) -> pb::Member {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rafthttp::{Acceptor as _, PeerConnector, TlsAcceptor};
+    use tls::{CertStore, Pem, Settings};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
 
-    #[test]
-    fn host_name_does_not_hide_a_tls_rejection() {
-        let url = Url::parse("https://timeout.example:2380").unwrap();
+    fn certificate() -> Pem {
+        let no_files = std::path::Path::new("/nonexistent");
+        tls::self_signed_pem(no_files, &["127.0.0.1".to_owned()], 1).unwrap()
+    }
 
-        for (cause, is_rejection) in [("tls: bad certificate", true), ("i/o timeout", false)] {
-            let error = PeerError::Failed(format!("dial {url}: {cause}"));
-            assert_eq!(is_tls_rejection(&url, &error), is_rejection, "{cause}");
+    fn unverified() -> Settings {
+        Settings { pem: certificate(), skip_verify: true, ..Settings::default() }
+    }
+
+    /// Returns settings that trust only a CA that has signed none of the other certificates.
+    fn distrustful() -> Settings {
+        let pem = Pem { trusted_ca: certificate().cert, ..certificate() };
+        Settings { pem, client_cert_auth: true, ..Settings::default() }
+    }
+
+    /// Requests the status from a TLS server that sends `response` and closes the connection.
+    /// Returns the kind of the error, and whether it counts as a TLS rejection.
+    async fn dial(own: Settings, peer: Settings, response: &'static str) -> (DialFailure, bool) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Url::parse(&format!("https://{}", listener.local_addr().unwrap())).unwrap();
+        let acceptor = TlsAcceptor::new(CertStore::open(peer).unwrap(), None).unwrap();
+        tokio::spawn(async move {
+            let (raw, _) = listener.accept().await.unwrap();
+            let Ok(mut stream) = acceptor.accept(Box::new(raw), None).await else { return };
+            let _ = stream.read(&mut [0; 4096]).await;
+            let _ = stream.write_all(response.as_bytes()).await;
+            let _ = stream.shutdown().await;
+        });
+
+        let connector = Arc::new(PeerConnector::new(CertStore::open(own).unwrap(), None));
+        let client = PeerClient::new(connector, VIEW_TIMEOUT, VIEW_TIMEOUT);
+        let error = status(&client, &url).await.unwrap_err();
+        (error.kind(), is_tls_rejection(&url, &error))
+    }
+
+    #[tokio::test]
+    async fn invalid_response_over_https_is_no_tls_rejection() {
+        for response in [
+            "SSH-2.0-OpenSSH\r\n",
+            "HTTP/1.1 200 OK\r\nContent-Length: many\r\n\r\n",
+            "HTTP/1.1 502 Bad Gateway\r\nContent-Length: 20\r\n\r\ntls: bad certificate",
+        ] {
+            let result = dial(unverified(), unverified(), response).await;
+            assert_eq!(result, (DialFailure::Other, false), "{response}");
+        }
+    }
+
+    #[tokio::test]
+    async fn running_peer_that_fails_tls_is_untrusted() {
+        let truncated = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{";
+        for (own, response, kind) in [
+            (distrustful(), "", DialFailure::PeerUntrusted),
+            (unverified(), "", DialFailure::Closed),
+            (unverified(), truncated, DialFailure::Truncated),
+        ] {
+            assert_eq!(dial(own, unverified(), response).await, (kind, true));
         }
 
-        let from_proxy = format!("http status 502 {}", rafthttp::NOT_FROM_MEMBER);
-        assert!(!is_tls_rejection(&url, &from_proxy.into()));
+        // A reset may overtake the peer's alert, so the kind varies.
+        let (kind, is_rejection) = dial(unverified(), distrustful(), "").await;
+        assert!(is_rejection, "{kind:?}");
     }
 }

@@ -286,7 +286,7 @@ async fn query_all(client: &PeerClient, mut urls: BTreeSet<String>) -> PeerState
         let url = url.clone();
         async move {
             let state = query(&client, &url).await;
-            (url, state.unwrap_or_else(|e| PeerState::Unreachable(e.to_string())))
+            (url, state.unwrap_or_else(|e| PeerState::Unreachable(e.kind(), e.to_string())))
         }
     };
 
