@@ -193,22 +193,12 @@ impl<'a> Clients<'a> {
 
 /// Says why `member` has not listed its clients, as a sentence without its subject.
 fn why_missing(member: &Member) -> String {
-    const NEEDS_RELEASE: &str = "runs oxetcd 0.1.0, which does not list its clients";
-    const IS_LATE: &str = "did not list its clients in time; run the command again";
-
-    // A slow report is left out of an inspection too. This metric is as old as the report.
-    let is_old = member
-        .metrics()
-        .is_some_and(|metrics| metrics.sum("oxetcd_client_rejections_total").is_none());
-
     match (&member.state, &member.activity) {
         (Err(reason), _) if member.needs_login => format!("has refused the request: {reason}"),
         (Err(reason), _) => format!("is unreachable: {reason}"),
         _ if member.is_namespaced => "is a proxy with a namespace; ask a member".into(),
-        _ if member.inspection.is_some() && is_old => NEEDS_RELEASE.into(),
-        _ if member.inspection.is_some() && member.is_direct() => IS_LATE.into(),
         _ if member.inspection.is_some() => {
-            format!("{IS_LATE}, and check that the member that relays it is up to date")
+            "did not list its clients in time; run the command again".into()
         }
         (_, Some(Err(reason))) => format!("lists its clients only for the root role ({reason})"),
         // Only an answer of Unimplemented leaves the limits unset.
@@ -235,8 +225,7 @@ pub fn escaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Scrape, State};
-    use crate::session::metrics::Metrics;
+    use crate::model::State;
     use api::pb::oxetcdpb::Inspection;
 
     const DAY_S: i64 = 86_400;
@@ -260,17 +249,10 @@ mod tests {
         let unchecked = vec![ConnectionGroup { is_unchecked: true, ..ConnectionGroup::default() }];
         let omitted = ClientReport { omitted_connections: 7, ..complete() };
         let dropped = ClientReport { has_dropped_rejections: true, ..complete() };
-        let without_report = |page| Member {
-            scrape: Ok(Scrape { metrics: Metrics::parse(page), ..Scrape::default() }),
-            ..with_report(None)
-        };
 
         for (member, cause) in [
             (running(), "m1 runs Go etcd"),
-            (without_report("oxetcd_scrubs_total 0"), "m1 runs oxetcd 0.1.0"),
-            (without_report("oxetcd_client_rejections_total{reason=\"login\"} 0"), "in time"),
             (with_report(None), "in time"),
-            (Member { direct_error: Some("refused".into()), ..with_report(None) }, "relays"),
             (Member { state: Err("refused".into()), ..running() }, "m1 is unreachable: refused"),
             (Member { activity: Some(Err("denied".into())), ..running() }, "root role"),
             (Member { limits: Some(Err("timed out".into())), ..running() }, "in time"),

@@ -98,7 +98,7 @@ impl Member {
         !is_oxetcd(self) && self.metric("etcd_server_version").is_some()
     }
 
-    /// Returns the implementation and its version, such as `oxetcd 0.1.0` or `Go etcd 3.7.5`.
+    /// Returns the implementation and its version, such as `oxetcd 0.2.0` or `Go etcd 3.7.5`.
     pub fn server(&self) -> Option<String> {
         let state = self.state.as_ref().ok()?;
         Some(match &self.activity {

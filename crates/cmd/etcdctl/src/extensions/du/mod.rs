@@ -97,14 +97,13 @@ async fn measure(ctl: &Ctl, request: &SizeRequest) -> Result<Report, Exit> {
     drop(spinner);
 
     let reason = match scanned {
-        Ok(sizes) if sizes.depth > 0 && is_stale(&sizes) => {
+        Ok(sizes) if is_stale(&sizes) => {
             return Err(Exit::error(format!(
                 "the member that summed its index has not reached revision {current}; pass one \
                  healthy member to --endpoints"
             )));
         }
-        Ok(sizes) if sizes.depth > 0 => return Ok(Report { sizes, source: Source::Index }),
-        Ok(_) => "the member runs oxetcd 0.1.0",
+        Ok(sizes) => return Ok(Report { sizes, source: Source::Index }),
         Err(e) if e.code() == Some(Code::Unimplemented) => "the endpoint is not an oxetcd member",
         Err(e) if e.code() == Some(Code::PermissionDenied) => "that needs the root role",
         Err(e) => return Err(rpc_error(e)),
