@@ -466,11 +466,7 @@ impl Replacement<'_> {
     }
 
     async fn metrics(&self, endpoint: &str) -> Option<Metrics> {
-        let tls = web::tls_for_endpoint(&self.ctl.context.config, endpoint);
-        let page = tokio::time::timeout(PROBE_TIMEOUT, web::fetch(endpoint, tls, "/metrics"));
-        let Ok(Ok(page)) = page.await else { return None };
-
-        Some(Metrics::parse(&page.body))
+        web::metrics(&self.ctl.context.config, endpoint, PROBE_TIMEOUT).await
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::finding::Severity::{Critical, Warning};
 use super::finding::{Finding, cluster_finding, names};
-use crate::model::{Diagnostics, Member, voters};
+use crate::model::{Diagnostics, Member};
 use crate::output::text::{readdress_command, shell_quoted};
 use api::pb::oxetcdpb::Relocation;
 
@@ -55,7 +55,7 @@ pub(super) fn check(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) -> b
     findings.push(cluster_finding(Critical, "address", problem, remedy));
 
     let moved_voters = moved().filter(|member| !member.is_learner).count();
-    !is_readdressed || moved_voters > voters(diagnostics).count() / 2
+    !is_readdressed || moved_voters > diagnostics.voter_count() / 2
 }
 
 fn update_needed((member, relocation): (&Member, &Relocation)) -> Finding {

@@ -2,7 +2,7 @@
 
 use super::finding::Severity::{Critical, Warning};
 use super::finding::{Finding, cluster_finding, names};
-use crate::model::{Diagnostics, Member, State, states, voters};
+use crate::model::{Diagnostics, Member, State, states};
 use member::Tally;
 use std::collections::BTreeMap;
 
@@ -133,14 +133,13 @@ type MembersByHash<'a> = BTreeMap<u32, Vec<&'a Member>>;
 pub(super) fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let Some(hashes) = diagnostics.comparable_groups() else { return };
 
-    let voter_count = voters(diagnostics).count().max(hashes.values().map(Vec::len).sum());
+    let voter_count = diagnostics.voter_count().max(hashes.values().map(Vec::len).sum());
     let groups: BTreeMap<i64, Tally<u32, &Member>> =
         hashes.into_iter().map(|(revision, group)| (revision, Tally::from_iter(group))).collect();
 
     // The members know whose database is only a copy. If they dispute, a majority proves nothing.
-    let mut scrapes = diagnostics.members.iter().filter_map(|member| member.scrape.as_ref().ok());
     let is_disputed =
-        scrapes.any(|scrape| scrape.metrics.sum("oxetcd_state_disputed") == Some(1.0));
+        diagnostics.members.iter().any(|m| m.metric("oxetcd_state_disputed") == Some(1.0));
 
     // Compare the hashes within each group.
     for tally in groups.values().filter(|tally| tally.0.len() > 1) {

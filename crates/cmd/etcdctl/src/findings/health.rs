@@ -110,7 +110,7 @@ fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Findi
     if scrape.metrics.sum("oxetcd_disk_full") == Some(1.0) {
         let problem = "its disk is full, so it rejects puts or falls behind";
         let remedy = "free disk space, or delete unneeded keys and compact";
-        findings.push(member.finding(Critical, "disk-full", problem.to_owned(), remedy));
+        findings.push(member.finding(Critical, "disk-full", problem, remedy));
     }
 
     if let Some(percent) = high_index_percent(member) {
@@ -124,14 +124,14 @@ fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Findi
         let problem = "its data differs from a peer's, and no majority shows which is correct";
         let remedy = "start any stopped members, or compare the data and replace the wrong member; \
                       two members that agree may be copies of each other";
-        findings.push(member.finding(Critical, "state", problem.to_owned(), remedy));
+        findings.push(member.finding(Critical, "state", problem, remedy));
     }
 
     if scrape.metrics.sum("oxetcd_foreign_peers").is_some_and(|peers| peers > 0.0) {
         let problem = "a peer has a different history, so the two do not replicate to each other";
         let remedy = "find the peer in this member's log, decide which history to keep, and \
                       replace the members that have the other one";
-        findings.push(member.finding(Critical, "history", problem.to_owned(), remedy));
+        findings.push(member.finding(Critical, "history", problem, remedy));
     }
 
     if scrape.metrics.sum(WAITING_FOR_ENTRIES) == Some(1.0) {
@@ -139,14 +139,14 @@ fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Findi
                        lack entries that were acknowledged";
         let remedy = "mount its volume, and start all members with their data; if that is lost, \
                       run: etcdctl cluster resume";
-        findings.push(member.finding(Critical, "entries", problem.to_owned(), remedy));
+        findings.push(member.finding(Critical, "entries", problem, remedy));
     }
 
     if scrape.metrics.sum(FENCED) == Some(1.0) {
         let problem = "it withholds its vote and has stopped serving, because another cluster has \
                        taken the place of its own";
         let remedy = "for the cause and the choices, run: etcdctl cluster resume --dry-run";
-        findings.push(member.finding(Critical, "fenced", problem.to_owned(), remedy));
+        findings.push(member.finding(Critical, "fenced", problem, remedy));
     }
 
     if scrape.metrics.sum("oxetcd_peer_port_exposed") == Some(1.0) {
@@ -154,7 +154,7 @@ fn check_fault_gauges(member: &Member, scrape: &Scrape, findings: &mut Vec<Findi
                        them all data";
         let remedy = "use peer TLS with a CA that signs no client certificates, or set \
                       --peer-cert-allowed-cn";
-        findings.push(member.finding(Warning, "peer-access", problem.to_owned(), remedy));
+        findings.push(member.finding(Warning, "peer-access", problem, remedy));
     }
 }
 
@@ -200,7 +200,7 @@ pub(super) fn check_actions(member: &Member, findings: &mut Vec<Finding>) {
                        may be lost";
         let remedy = "its log names the last entry that was kept; check the latest writes of your \
                       applications. This finding ends when the member restarts";
-        findings.push(member.finding(Warning, "loss", problem.to_owned(), remedy));
+        findings.push(member.finding(Warning, "loss", problem, remedy));
     }
 
     if !taken.is_empty() {

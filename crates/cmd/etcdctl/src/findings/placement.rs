@@ -145,7 +145,7 @@ fn different_max_learners(diagnostics: &Diagnostics) -> Option<Finding> {
 
 /// Checks the number of voters.
 pub(super) fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let count = voters(diagnostics).count();
+    let count = diagnostics.voter_count();
     let add = how_to_add(diagnostics);
 
     if count == 1 {

@@ -1,7 +1,7 @@
 //! The rules for the quorum and the leader.
 
 use super::finding::Severity::{Critical, Warning};
-use super::finding::{Finding, cluster_finding};
+use super::finding::{Finding, cluster_finding, names};
 use super::reachability;
 use crate::model::{
     Diagnostics, Member, clusters, is_leaderless_by_metrics, links, states, voters, withholds_vote,
@@ -71,21 +71,14 @@ fn is_connected_to_majority(member: &Member) -> bool {
 /// Explains why no voter has returned its status, if the metrics or the lack of a member list show
 /// the reason.
 fn no_voter_responded(diagnostics: &Diagnostics) -> Option<Finding> {
-    let has_no_status = states(diagnostics).next().is_none();
-    let leaderless: Vec<String> = diagnostics
-        .members
-        .iter()
-        .filter(|member| is_leaderless_by_metrics(member))
-        .map(Member::display_name)
-        .collect();
-
+    let has_no_status = !diagnostics.has_status();
+    let leaderless = names(diagnostics.members.iter().filter(|m| is_leaderless_by_metrics(m)));
     let is_stalled = diagnostics.current().any(|member| member.stall.is_some());
 
     if has_no_status && !leaderless.is_empty() && !is_stalled {
         let problem = format!(
-            "{} is running but has no leader: a majority of the voters is stalled, down or \
-             unreachable, and may still be serving. Without a leader, it gives no further details",
-            leaderless.join(", ")
+            "{leaderless} is running but has no leader: a majority of the voters is stalled, down \
+             or unreachable, and may still be serving. Without a leader, it gives no further details"
         );
         let is_hung = diagnostics.current().any(is_connected_to_majority);
         let remedy = if is_hung { HUNG_QUORUM_REMEDY } else { QUORUM_REMEDY };
@@ -123,7 +116,7 @@ fn is_anonymous(cause: &Cause) -> bool {
 
 /// Returns a finding if fewer than a quorum of the listed voters responded.
 fn quorum_unreachable(diagnostics: &Diagnostics) -> Option<Finding> {
-    let all = voters(diagnostics).count();
+    let all = diagnostics.voter_count();
     let up = voters(diagnostics).filter(|member| member.is_running()).count();
     let quorum = all / 2 + 1;
     if all == 0 || up >= quorum {

@@ -13,7 +13,8 @@ use api::pb::etcdserverpb as pb;
 use api::pb::oxetcdpb::{
     ActivityRequest, InspectRequest, Inspection, LimitsRequest, Login, PeerProcess,
 };
-use client::{Address, Cause, Client, Config, Namespace};
+use client::{Address, Cause, Client, Config, Failure, Namespace};
+use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -115,7 +116,7 @@ pub(super) async fn complete(
 
         let first = &diagnostics.members;
         let queries = first.iter().map(|member| query_again(ctl, first, member.clone()));
-        let second = futures_util::future::join_all(queries).await;
+        let second = join_all(queries).await;
         diagnostics.members = second;
         stalls::set_stalls(&mut diagnostics.members);
     }
@@ -192,7 +193,7 @@ pub(super) async fn members_of(
     liveness::set_liveness(&mut members);
     let timeout = (timeouts.share * 6).max(INSPECT_TIMEOUT_MIN);
     let relayed = members.iter().map(|member| relay(ctl, &members, member, timeout));
-    let relayed = futures_util::future::join_all(relayed).await;
+    let relayed = join_all(relayed).await;
     for (member, relayed) in members.iter_mut().zip(relayed) {
         if let Some(relayed) = relayed {
             *member = relayed;
@@ -283,24 +284,13 @@ pub(super) fn newest_list_of(members: &[Member]) -> Option<Vec<pb::Member>> {
 
 /// Returns the newest member list that any of the given endpoints has.
 async fn newest_given_list(ctl: &Ctl, share: Duration) -> Option<Vec<pb::Member>> {
-    let mut tasks = tokio::task::JoinSet::new();
-    let endpoints = ctl.client.endpoints().iter().take(ENDPOINTS_MAX).cloned();
-    for (position, endpoint) in endpoints.enumerate() {
-        let client = ctl.client.with_endpoint(&endpoint).with_timeout(share * 3);
-        let context = ctl.context.clone();
-        tasks.spawn(async move {
-            let response = run_until_endpoints_fail(&context, &[endpoint], status(&client)).await;
-            (position, response.flatten())
-        });
-    }
-
-    let mut responses = tasks.join_all().await;
-    responses.sort_by_key(|(position, _)| *position);
-
-    let servers = responses.iter().filter_map(|(_, response)| {
-        let (id, _, state) = response.as_ref()?;
-        Some((*id, state))
+    let queries = ctl.client.endpoints().iter().take(ENDPOINTS_MAX).map(|endpoint| async move {
+        let client = ctl.client.with_endpoint(endpoint).with_timeout(share * 3);
+        run_until_failure(&ctl.context, endpoint, status(&client)).await?
     });
+    let responses = join_all(queries).await;
+
+    let servers = responses.iter().flatten().map(|(id, _, state)| (*id, state));
     newest_list(servers)
 }
 
@@ -336,7 +326,7 @@ async fn probe(client: &Client, member: &Member) -> Option<Result<(), String>> {
 /// Returns the endpoints to query: one client URL of each member, followed by any other endpoints
 /// that the user gave.
 fn plan(listed: Option<&[pb::Member]>, config: &Config) -> Vec<Member> {
-    let uses_tls = |url: &str| web::tls_for_endpoint(config, url).is_some();
+    let uses_tls = |url: &str| web::uses_tls(config, url);
     let is_same = |a: &str, b: &str| authority(a) == authority(b) && uses_tls(a) == uses_tls(b);
     let is_given = |url: &str| config.endpoints.iter().any(|given| is_same(given, url));
 
@@ -373,20 +363,12 @@ fn authority(endpoint: &str) -> String {
 /// Queries all listed members and user-given endpoints concurrently. Each query may take three
 /// shares, and the requests that follow it four, unless [`step_timeout`] extends that.
 async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, timeouts: Timeouts) -> Vec<Member> {
-    let mut tasks = tokio::task::JoinSet::new();
-    for (position, member) in plan(listed, &ctl.context.config).into_iter().enumerate() {
+    let queries = plan(listed, &ctl.context.config).into_iter().map(|member| async move {
         let client = ctl.client.with_endpoint(&member.endpoint).with_timeout(timeouts.share * 3);
-        let context = ctl.context.clone();
-        tasks.spawn(async move {
-            let member = query_member(member, &client, &context, timeouts).await;
-            (position, member)
-        });
-    }
+        query_member(member, &client, &ctl.context, timeouts).await
+    });
+    let mut members = join_all(queries).await;
 
-    let mut responses = tasks.join_all().await;
-    responses.sort_by_key(|(position, _)| *position);
-
-    let mut members = Vec::from_iter(responses.into_iter().map(|(_, member)| member));
     remember_namespaces(&mut members, &mut ctl.namespaced.lock());
     confine_to_namespace(&mut members, ctl.context.config.endpoints.len());
     merged(members.into_iter())
@@ -460,18 +442,9 @@ fn are_distinct(a: &Member, b: &Member) -> bool {
     let cluster = |m: &Member| m.state.as_ref().ok().map(|state| state.cluster);
     let record =
         |m: &Member| m.state.as_ref().ok()?.members.iter().find(|own| own.id == m.id).cloned();
-    let started = |m: &Member| {
-        if m.state.is_err() {
-            return None;
-        }
-
-        // Use the start time only if the metrics carry this member's ID, because a load balancer
-        // may have routed `/metrics` to another member.
-        let metrics = m.metrics()?;
-        if metrics.label("etcd_server_id", "server_id")? != format!("{:x}", m.id) {
-            return None;
-        }
-        metrics.sum("process_start_time_seconds")
+    let started = |m: &Member| match m.state {
+        Ok(_) => m.own_metrics()?.sum("process_start_time_seconds"),
+        Err(_) => None,
     };
 
     differ(cluster(a), cluster(b)) || differ(record(a), record(b)) || differ(started(a), started(b))
@@ -497,9 +470,9 @@ async fn query_member(
 
     // Fetch the status and the metrics concurrently.
     let share = timeouts.share;
-    let endpoint = [member.endpoint.clone()];
-    let mut page = std::pin::pin!(futures_util::future::maybe_done(metrics(&endpoint[0], context)));
-    let request = run_until_endpoints_fail(context, &endpoint, status(client));
+    let endpoint = member.endpoint.clone();
+    let mut page = std::pin::pin!(futures_util::future::maybe_done(metrics(&endpoint, context)));
+    let request = run_until_failure(context, &endpoint, status(client));
     let (response, _) = tokio::join!(request, tokio::time::timeout(share * 3, page.as_mut()));
     let mut response = response.flatten();
 
@@ -515,7 +488,7 @@ async fn query_member(
     let status_timeout = step_timeout(&scrape, share * 3, timeouts.request);
     if response.is_none() && status_timeout > share * 3 {
         let client = client.with_timeout(status_timeout);
-        response = run_until_endpoints_fail(context, &endpoint, status(&client)).await.flatten();
+        response = run_until_failure(context, &endpoint, status(&client)).await.flatten();
     }
 
     let short_timeout = (share * 4).max(INSPECT_TIMEOUT_MIN);
@@ -558,7 +531,7 @@ async fn query_member(
     };
 
     // A refusal of this extension is not a failure of the endpoint.
-    context.config.failures.clear(&endpoint);
+    context.config.failures.clear([&endpoint]);
     member
 }
 
@@ -615,31 +588,24 @@ fn with_status(
     Member { id, is_learner, state: Ok(state), scrape, ..member }
 }
 
-/// Runs `request`, but returns `None` as soon as all `endpoints` have failed instead of letting the
+/// Runs `request`, but returns `None` as soon as `endpoint` has failed instead of letting the
 /// client retry until its deadline. A rejected token does not count as a failure if the client can
 /// log in again.
-async fn run_until_endpoints_fail<T>(
+async fn run_until_failure<T>(
     context: &HintContext,
-    endpoints: &[String],
+    endpoint: &str,
     request: impl Future<Output = T>,
 ) -> Option<T> {
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
     let failures = &context.config.failures;
-    failures.clear(endpoints);
+    failures.clear([&endpoint.to_owned()]);
 
+    let may_log_in = context.config.user.is_some();
+    let is_final =
+        |f: &Failure| f.endpoint == endpoint && !(may_log_in && f.cause.is_stale_login());
     let failed = async {
-        loop {
-            let mut known = failures.list();
-            if context.config.user.is_some() {
-                known.retain(|failure| !failure.cause.is_stale_login());
-            }
-
-            let has_failed =
-                |endpoint: &String| known.iter().any(|failure| failure.endpoint == *endpoint);
-            if endpoints.iter().all(has_failed) {
-                return;
-            }
+        while !failures.list().iter().any(is_final) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -768,7 +734,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stale_token_is_not_a_failure_if_client_can_log_in() {
-        let endpoint = ["a:1".to_owned()];
+        let endpoint = "a:1".to_owned();
         for (user, error, is_waited_for) in [
             (Some(("root".to_owned(), "secret".to_owned())), api::Error::InvalidAuthToken, true),
             (Some(("root".to_owned(), "secret".to_owned())), api::Error::AuthFailed, false),
@@ -778,13 +744,13 @@ mod tests {
             let context = HintContext { config, ..HintContext::default() };
 
             let login = async {
-                context.config.failures.record(&endpoint[0], client::Cause::rejected(&error));
-                // Stay pending long enough for `run_until_endpoints_fail`, which polls every 20 ms,
+                context.config.failures.record(&endpoint, client::Cause::rejected(&error));
+                // Stay pending long enough for `run_until_failure`, which polls every 20 ms,
                 // to see the recorded failure.
                 tokio::time::sleep(Duration::from_millis(500)).await;
             };
 
-            let response = run_until_endpoints_fail(&context, &endpoint, login).await;
+            let response = run_until_failure(&context, &endpoint, login).await;
             assert_eq!(response.is_some(), is_waited_for, "{error}");
         }
     }

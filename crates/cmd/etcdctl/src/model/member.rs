@@ -172,13 +172,7 @@ impl Member {
             return Some(link.outage.is_none());
         }
 
-        // A proxy or a load balancer may serve other metrics than the member's.
-        let metrics = self.metrics()?;
-        if metrics.label("etcd_server_id", "server_id")? != format!("{:x}", self.id) {
-            return None;
-        }
-
-        let mut peers = metrics.by_label("etcd_network_active_peers", "Remote");
+        let mut peers = self.own_metrics()?.by_label("etcd_network_active_peers", "Remote");
         Some(peers.any(|(peer, active)| peer == format!("{id:x}") && active > 0.0))
     }
 
@@ -217,6 +211,14 @@ impl Member {
 
     pub fn metrics(&self) -> Option<&Metrics> {
         self.scrape.as_ref().ok().map(|scrape| &scrape.metrics)
+    }
+
+    /// Returns the metrics if they carry this member's ID, because a proxy or a load balancer may
+    /// have served another member's.
+    pub(super) fn own_metrics(&self) -> Option<&Metrics> {
+        let metrics = self.metrics()?;
+        let id = metrics.label("etcd_server_id", "server_id")?;
+        (id == format!("{:x}", self.id)).then_some(metrics)
     }
 
     /// Makes the ages of the member's events and outages count up to `now`.
@@ -374,21 +376,18 @@ pub struct Hash {
 
 /// Returns whether the member's metrics show that it runs oxetcd.
 pub fn is_oxetcd(member: &Member) -> bool {
-    member.activity.is_some()
-        || member.metrics().is_some_and(|metrics| metrics.sum("oxetcd_scrubs_total").is_some())
+    member.activity.is_some() || member.metric("oxetcd_scrubs_total").is_some()
 }
 
 /// Returns whether the member failed the Status call and its metrics, which need no login, show
 /// that it has no leader.
 pub fn is_leaderless_by_metrics(member: &Member) -> bool {
-    let has_leader = || member.scrape.as_ref().ok()?.metrics.sum("etcd_server_has_leader");
-    member.state.is_err() && has_leader() == Some(0.0)
+    member.state.is_err() && member.metric("etcd_server_has_leader") == Some(0.0)
 }
 
 pub const WAITING_FOR_ENTRIES: &str = "oxetcd_waiting_for_entries";
 pub const FENCED: &str = "oxetcd_fenced";
 
 pub fn withholds_vote(member: &Member) -> bool {
-    let Ok(scrape) = &member.scrape else { return false };
-    [WAITING_FOR_ENTRIES, FENCED].iter().any(|name| scrape.metrics.sum(name) == Some(1.0))
+    [WAITING_FOR_ENTRIES, FENCED].iter().any(|name| member.metric(name) == Some(1.0))
 }

@@ -30,9 +30,8 @@ pub struct Scrape {
 }
 
 pub(super) async fn metrics(endpoint: &str, context: &HintContext) -> Result<Scrape, String> {
-    let tls_settings = web::tls_for_endpoint(&context.config, endpoint);
     let before = SystemTime::now();
-    let page = web::fetch(endpoint, tls_settings, "/metrics").await?;
+    let page = web::fetch(&context.config, endpoint, "/metrics").await?;
     let after = SystemTime::now();
 
     if page.status != 200 {

@@ -28,8 +28,9 @@ pub async fn describe_lag(ctl: &Ctl, id: u64) -> Option<String> {
         // this host, so also try the configured endpoints.
         let leader_urls = &find(leader)?.client_ur_ls;
         for endpoint in leader_urls.iter().chain(ctl.client.endpoints()) {
-            let tls = web::tls_for_endpoint(&ctl.context.config, endpoint);
-            let Ok(page) = web::fetch(endpoint, tls, "/debug/vars").await else { continue };
+            let Ok(page) = web::fetch(&ctl.context.config, endpoint, "/debug/vars").await else {
+                continue;
+            };
             if let Some(text) = lag_text(&page.body, learner) {
                 return Some(text);
             }

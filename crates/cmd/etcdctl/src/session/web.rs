@@ -1,7 +1,8 @@
 //! Fetches a member's `/metrics`, together with its clock and certificate.
 
+use super::metrics::Metrics;
 use client::{Address, Config, TlsMode, http1};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// Maximum response size, in bytes. A `/metrics` response is about 200 kB.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -17,24 +18,28 @@ pub struct HttpResponse {
     pub cert: Option<tls::CertSummary>,
 }
 
-/// Returns the TLS settings for `endpoint`, or `None` for plaintext. The scheme decides. Without a
-/// scheme, TLS is used if it is configured.
-pub fn tls_for_endpoint(config: &Config, endpoint: &str) -> Option<tls::Settings> {
-    match (TlsMode::of(endpoint), &config.tls) {
-        (TlsMode::Plain, _) | (TlsMode::Either, None) => None,
-        (_, settings) => Some(settings.clone().unwrap_or_default()),
+/// Returns whether connections to `endpoint` use TLS. The scheme decides. Without a scheme, TLS is
+/// used if it is configured.
+pub fn uses_tls(config: &Config, endpoint: &str) -> bool {
+    match TlsMode::of(endpoint) {
+        TlsMode::Plain => false,
+        TlsMode::Tls => true,
+        TlsMode::Either => config.tls.is_some(),
     }
 }
 
-/// Sends a GET request for `path`, over TLS if `tls_config` is given.
+/// Returns the metrics of the member at `endpoint`, if they arrive within `timeout`.
+pub async fn metrics(config: &Config, endpoint: &str, timeout: Duration) -> Option<Metrics> {
+    let page = tokio::time::timeout(timeout, fetch(config, endpoint, "/metrics")).await.ok()?;
+    Some(Metrics::parse(&page.ok()?.body))
+}
+
+/// Sends a GET request for `path`.
 ///
 /// # Errors
 /// Fails if the connection fails or the response is invalid.
-pub async fn fetch(
-    endpoint: &str,
-    tls_config: Option<tls::Settings>,
-    path: &str,
-) -> Result<HttpResponse, String> {
+pub async fn fetch(config: &Config, endpoint: &str, path: &str) -> Result<HttpResponse, String> {
+    let tls_config = uses_tls(config, endpoint).then(|| config.tls.clone().unwrap_or_default());
     let tls_client = tls_config.map(http1::tls_client).transpose().map_err(|e| e.to_string())?;
     let address = Address::parse(endpoint);
 

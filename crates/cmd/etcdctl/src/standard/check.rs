@@ -1,7 +1,6 @@
 //! The `check perf` and `check datascale` commands, which run a write load and report pass or fail.
 
 use crate::session::globals::Ctl;
-use crate::session::metrics::Metrics;
 use crate::session::signals::Signals;
 use crate::session::web;
 use crate::standard::kv::rpc_error;
@@ -431,11 +430,6 @@ fn max_and_stddev(latencies: &[f64]) -> (f64, f64) {
 
 /// Fetches the `process_resident_memory_bytes` metric from `endpoint`.
 fn resident_bytes(ctl: &Ctl, endpoint: &str) -> Option<f64> {
-    let tls_settings = web::tls_for_endpoint(&ctl.context.config, endpoint);
-    let fetch = async {
-        tokio::time::timeout(CLEANUP_TIMEOUT, web::fetch(endpoint, tls_settings, "/metrics")).await
-    };
-    let Ok(Ok(page)) = ctl.block_on(fetch) else { return None };
-
-    Metrics::parse(&page.body).sum("process_resident_memory_bytes")
+    let metrics = ctl.block_on(web::metrics(&ctl.context.config, endpoint, CLEANUP_TIMEOUT))?;
+    metrics.sum("process_resident_memory_bytes")
 }

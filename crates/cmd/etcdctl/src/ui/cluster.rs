@@ -3,10 +3,10 @@
 use super::{Console, Failure};
 use crate::findings::{self, Finding};
 use crate::model::clients::Clients;
-use crate::model::{BackupState, Diagnostics, Member, Sampler, State, event_log};
-use crate::model::{limits, usage};
+use crate::model::{BackupState, Diagnostics, LastKnown, Member, Sampler};
+use crate::model::{event_log, limits, states, usage};
 use crate::session::metrics::Interval;
-use crate::session::web;
+use crate::session::{learner, web};
 use api::pb::oxetcdpb::{LimitsRequest, SizeRequest};
 use api::usage::ROWS_MAX;
 use bytes::Bytes;
@@ -110,12 +110,12 @@ async fn is_given_a_member(console: &Console, diagnostics: &Diagnostics) -> bool
 fn summarize(
     console: &Console,
     live: &Diagnostics,
-    last_known: Option<&crate::model::LastKnown>,
+    last_known: Option<&LastKnown>,
     load: Option<Value>,
 ) -> Value {
     let diagnostics = last_known.map_or(live, |last| &last.diagnostics);
     let members = &diagnostics.members;
-    let committed = states(members).map(|state| state.index).max().unwrap_or(0);
+    let committed = states(diagnostics).map(|(_, state)| state.index).max().unwrap_or(0);
 
     let quota = diagnostics.fullest().map(
         |(_, quota)| json!({"used": quota.used, "max": quota.max, "percent": quota.percent()}),
@@ -137,7 +137,7 @@ fn summarize(
         "sampleAgeMs": 0,
         "writable": console.is_writable,
         "isStale": console.is_leaderless.load(Ordering::Relaxed),
-        "id": states(members).next().map(|state| format!("{:x}", state.cluster)),
+        "id": states(diagnostics).next().map(|(_, state)| format!("{:x}", state.cluster)),
         "leader": diagnostics.leader().map(|(id, _)| diagnostics.name_of(id)),
         "voters": diagnostics.voter_count(),
         "healthyVoters": diagnostics.healthy_voter_count(),
@@ -165,7 +165,7 @@ fn select_endpoints(console: &Console, ranks: &[Option<bool>], fallbacks: &[Memb
 
         // All connections of a client use the transport of its first endpoint.
         let context = &console.ctl.context;
-        let uses_tls = web::tls_for_endpoint(&context.config, &member.endpoint).is_some();
+        let uses_tls = web::uses_tls(&context.config, &member.endpoint);
         if rank > best_given && uses_tls == context.uses_tls() {
             candidates.push((&member.endpoint, rank));
         }
@@ -185,14 +185,7 @@ async fn serves_linearizable_reads(console: &Console, endpoint: &str) -> Option<
     let client = console.client.with_endpoint(endpoint).with_timeout(PROBE_TIMEOUT);
     let status = client.status().await.ok()?;
 
-    Some(
-        status.leader != 0
-            && (!status.is_learner || crate::session::learner::is_replica(&client).await),
-    )
-}
-
-fn states(members: &[Member]) -> impl Iterator<Item = &State> {
-    members.iter().filter_map(|member| member.state.as_ref().ok())
+    Some(status.leader != 0 && (!status.is_learner || learner::is_replica(&client).await))
 }
 
 fn describe(member: &Member, committed: u64) -> Value {
@@ -297,6 +290,7 @@ pub async fn sizes(console: &Console, prefix: Bytes) -> Result<Value, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::{Hash, State};
 
     #[test]
     fn members_at_different_compact_revisions_are_not_compared() {
@@ -304,7 +298,7 @@ mod tests {
             id,
             name: format!("m{id}"),
             state: Ok(State::default()),
-            hash: compacted.map(|compacted| crate::model::Hash { compacted, ..Default::default() }),
+            hash: compacted.map(|compacted| Hash { compacted, ..Default::default() }),
             ..Member::default()
         };
         let members = (1..).zip([Some(5), Some(7), Some(5), None]).map(member).collect();
@@ -319,7 +313,7 @@ mod tests {
         let member = |(id, cluster)| Member {
             id,
             state: Ok(State { cluster, ..State::default() }),
-            hash: Some(crate::model::Hash::default()),
+            hash: Some(Hash::default()),
             ..Member::default()
         };
         let members = [(1, 7), (2, 7), (3, 8)].map(member).into();

@@ -11,7 +11,6 @@ pub mod table;
 
 use crate::model::clients::{Clients, List};
 use crate::model::gather;
-use crate::output::Format;
 use crate::session::globals::Ctl;
 use crate::session::hints;
 use cli::{Call, Exit, print};
@@ -23,21 +22,14 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     }
 
     let ctl = Ctl::open_diagnosing(call)?;
-    if !matches!(ctl.display.format, Format::Simple | Format::Table | Format::Json) {
-        return Err(Exit::feature(
-            "clients supports only the simple, table and json output formats",
-        ));
-    }
+    let is_json = ctl.display.is_json("clients")?;
 
     // The gaps already explain the endpoints that have failed.
     hints::suppress();
     let members = ctl.block_on_quietly(gather::members(&ctl));
     let clients = Clients::of(&members);
 
-    match ctl.display.format {
-        Format::Json => print(format!("{}\n", clients.to_json()))?,
-        _ => print(table::render(&clients))?,
-    }
+    print(if is_json { format!("{}\n", clients.to_json()) } else { table::render(&clients) })?;
 
     if clients.is_complete(List::Connected) {
         return Ok(());

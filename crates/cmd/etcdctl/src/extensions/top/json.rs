@@ -2,9 +2,7 @@
 
 use super::Sample;
 use crate::findings::{self, Finding};
-use crate::model::limits;
-use crate::model::usage;
-use crate::model::{BackupState, Diagnostics, Member, event_log};
+use crate::model::{BackupState, Diagnostics, Member, event_log, limits, usage};
 use crate::session::metrics::Interval;
 use api::pb::oxetcdpb::PrefixSize;
 use serde_json::{Value, json};

@@ -17,9 +17,10 @@ mod connection;
 mod rpc;
 
 use crate::output::text::shell_quoted;
+use crate::session::web;
 use api::pb::etcdserverpb as pb;
 use cli::{Call, Parsed, Value};
-use client::{Cause, Client, Config, Failure, Failures, Protocol, TlsMode};
+use client::{Cause, Client, Config, Failure, Failures, Protocol};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -376,12 +377,8 @@ impl HintContext {
 
     /// Returns whether the client connects with TLS.
     pub fn uses_tls(&self) -> bool {
-        let first = self.config.endpoints.first();
-        match first.map_or(TlsMode::Either, |endpoint| TlsMode::of(endpoint)) {
-            TlsMode::Plain => false,
-            TlsMode::Tls => true,
-            TlsMode::Either => self.config.tls.is_some(),
-        }
+        let first = self.config.endpoints.first().map_or("", String::as_str);
+        web::uses_tls(&self.config, first)
     }
 
     fn tls_file(&self, field: impl Fn(&tls::Settings) -> &String) -> Option<String> {
