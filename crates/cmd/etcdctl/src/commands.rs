@@ -291,12 +291,11 @@ const SNAPSHOT: Command = Command {
               --endpoints=127.0.0.1:2379 snapshot save /backup/etcd-snapshot.db",
     group: CLUSTER,
     commands: &[
-        Command {
-            usage: "save <filename>",
-            short: "Stores an etcd node backend snapshot to a given file",
-            run: Some(snapshot::save),
-            ..Command::EMPTY
-        },
+        plain(
+            "save <filename>",
+            "Stores an etcd node backend snapshot to a given file",
+            snapshot::save,
+        ),
         // Go etcd removed `snapshot status` and `snapshot restore` from etcdctl in 3.6. They remain
         // as hidden aliases because many tutorials still use them.
         Command {
@@ -353,11 +352,8 @@ const CHECK: Command = Command {
             ..Command::EMPTY
         },
         Command {
-            usage: "perf [options]",
-            short: "Check the performance of the etcd cluster",
             flags: check::PERF_FLAGS,
-            run: Some(check::perf),
-            ..Command::EMPTY
+            ..plain("perf [options]", "Check the performance of the etcd cluster", check::perf)
         },
     ],
     ..Command::EMPTY
@@ -368,18 +364,8 @@ const ALARM: Command = Command {
     short: "Alarm related commands. Use `etcdctl alarm --help` to see subcommands",
     group: CLUSTER,
     commands: &[
-        Command {
-            usage: "disarm",
-            short: "Disarms all alarms",
-            run: Some(cluster::alarm_disarm),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "list",
-            short: "Lists all alarms",
-            run: Some(cluster::alarm_list),
-            ..Command::EMPTY
-        },
+        plain("disarm", "Disarms all alarms", cluster::alarm_disarm),
+        plain("list", "Lists all alarms", cluster::alarm_list),
     ],
     ..Command::EMPTY
 };
@@ -390,18 +376,16 @@ const ENDPOINT: Command = Command {
     group: CLUSTER,
     persistent: cluster::CLUSTER_FLAG,
     commands: &[
-        Command {
-            usage: "health",
-            short: "Checks the healthiness of endpoints specified in `--endpoints` flag",
-            run: Some(cluster::health),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "status",
-            short: "Prints out the status of endpoints specified in `--endpoints` flag",
-            run: Some(cluster::status),
-            ..Command::EMPTY
-        },
+        plain(
+            "health",
+            "Checks the healthiness of endpoints specified in `--endpoints` flag",
+            cluster::health,
+        ),
+        plain(
+            "status",
+            "Prints out the status of endpoints specified in `--endpoints` flag",
+            cluster::status,
+        ),
         Command {
             usage: "hashkv",
             short: "Prints the KV history hash for each endpoint in --endpoints",
@@ -425,25 +409,12 @@ const LEASE: Command = Command {
             run: Some(lease::grant),
             ..Command::EMPTY
         },
+        plain("revoke <leaseID>", "Revokes leases", lease::revoke),
         Command {
-            usage: "revoke <leaseID>",
-            short: "Revokes leases",
-            run: Some(lease::revoke),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "timetolive <leaseID> [options]",
-            short: "Get lease information",
             flags: lease::TIME_TO_LIVE_FLAGS,
-            run: Some(lease::time_to_live),
-            ..Command::EMPTY
+            ..plain("timetolive <leaseID> [options]", "Get lease information", lease::time_to_live)
         },
-        Command {
-            usage: "list",
-            short: "List all active leases",
-            run: Some(lease::list),
-            ..Command::EMPTY
-        },
+        plain("list", "List all active leases", lease::list),
         Command {
             usage: "keep-alive [options] <leaseID>",
             short: "Keeps leases alive (renew)",
@@ -558,24 +529,21 @@ const DOWNGRADE: Command = Command {
     short: "Downgrade related commands. Use `etcdctl downgrade --help` to see subcommands",
     group: CLUSTER,
     commands: &[
-        Command {
-            usage: "validate <TARGET_VERSION>",
-            short: "Validate downgrade capability before starting downgrade",
-            run: Some(cluster::downgrade_validate),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "enable <TARGET_VERSION>",
-            short: "Start a downgrade action to cluster",
-            run: Some(cluster::downgrade_enable),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "cancel",
-            short: "Cancel the ongoing downgrade action to cluster",
-            run: Some(cluster::downgrade_cancel),
-            ..Command::EMPTY
-        },
+        plain(
+            "validate <TARGET_VERSION>",
+            "Validate downgrade capability before starting downgrade",
+            cluster::downgrade_validate,
+        ),
+        plain(
+            "enable <TARGET_VERSION>",
+            "Start a downgrade action to cluster",
+            cluster::downgrade_enable,
+        ),
+        plain(
+            "cancel",
+            "Cancel the ongoing downgrade action to cluster",
+            cluster::downgrade_cancel,
+        ),
     ],
     ..Command::EMPTY
 };
@@ -585,24 +553,9 @@ const AUTH: Command = Command {
     short: "Enable or disable authentication. Use `etcdctl auth --help` to see subcommands",
     group: AUTHENTICATION,
     commands: &[
-        Command {
-            usage: "disable",
-            short: "Disables authentication",
-            run: Some(auth::disable),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "enable",
-            short: "Enables authentication",
-            run: Some(auth::enable),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "status",
-            short: "Returns authentication status",
-            run: Some(auth::status),
-            ..Command::EMPTY
-        },
+        plain("disable", "Disables authentication", auth::disable),
+        plain("enable", "Enables authentication", auth::enable),
+        plain("status", "Returns authentication status", auth::status),
     ],
     ..Command::EMPTY
 };
@@ -613,18 +566,10 @@ const USER: Command = Command {
     group: AUTHENTICATION,
     commands: &[
         Command {
-            usage: "add <user name or user:password> [options]",
-            short: "Adds a new user",
             flags: auth::USER_ADD_FLAGS,
-            run: Some(auth::user_add),
-            ..Command::EMPTY
+            ..plain("add <user name or user:password> [options]", "Adds a new user", auth::user_add)
         },
-        Command {
-            usage: "delete <user name>",
-            short: "Deletes a user",
-            run: Some(auth::user_delete),
-            ..Command::EMPTY
-        },
+        plain("delete <user name>", "Deletes a user", auth::user_delete),
         Command {
             usage: "get <user name> [options]",
             short: "Gets detailed information of a user",
@@ -632,31 +577,21 @@ const USER: Command = Command {
             run: Some(auth::user_get),
             ..Command::EMPTY
         },
+        plain("list", "Lists all users", auth::user_list),
         Command {
-            usage: "list",
-            short: "Lists all users",
-            run: Some(auth::user_list),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "passwd <user name> [options]",
-            short: "Changes password of user",
             flags: auth::USER_PASSWD_FLAGS,
-            run: Some(auth::user_passwd),
-            ..Command::EMPTY
+            ..plain("passwd <user name> [options]", "Changes password of user", auth::user_passwd)
         },
-        Command {
-            usage: "grant-role <user name> <role name>",
-            short: "Grants a role to a user",
-            run: Some(auth::user_grant_role),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "revoke-role <user name> <role name>",
-            short: "Revokes a role from a user",
-            run: Some(auth::user_revoke_role),
-            ..Command::EMPTY
-        },
+        plain(
+            "grant-role <user name> <role name>",
+            "Grants a role to a user",
+            auth::user_grant_role,
+        ),
+        plain(
+            "revoke-role <user name> <role name>",
+            "Revokes a role from a user",
+            auth::user_revoke_role,
+        ),
     ],
     ..Command::EMPTY
 };
@@ -666,30 +601,10 @@ const ROLE: Command = Command {
     short: "Role related commands. Use `etcdctl role --help` to see subcommands",
     group: AUTHENTICATION,
     commands: &[
-        Command {
-            usage: "add <role name>",
-            short: "Adds a new role",
-            run: Some(auth::role_add),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "delete <role name>",
-            short: "Deletes a role",
-            run: Some(auth::role_delete),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "get <role name>",
-            short: "Gets detailed information of a role",
-            run: Some(auth::role_get),
-            ..Command::EMPTY
-        },
-        Command {
-            usage: "list",
-            short: "Lists all roles",
-            run: Some(auth::role_list),
-            ..Command::EMPTY
-        },
+        plain("add <role name>", "Adds a new role", auth::role_add),
+        plain("delete <role name>", "Deletes a role", auth::role_delete),
+        plain("get <role name>", "Gets detailed information of a role", auth::role_get),
+        plain("list", "Lists all roles", auth::role_list),
         Command {
             usage: "grant-permission [options] <role name> <permission type> <key> [endkey]",
             has_binary_args: true,
@@ -709,6 +624,11 @@ const ROLE: Command = Command {
     ],
     ..Command::EMPTY
 };
+
+/// Returns a subcommand without a long help text.
+const fn plain(usage: &'static str, short: &'static str, run: cli::Run) -> Command {
+    Command { usage, short, run: Some(run), ..Command::EMPTY }
+}
 
 fn version(_: &mut Call) -> Result<(), Exit> {
     let api = api::version::CLUSTER.trim_end_matches(".0");

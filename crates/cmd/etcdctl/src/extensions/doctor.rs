@@ -7,6 +7,7 @@ use crate::output::text::{self, masked};
 use crate::output::{Format, Object};
 use crate::session::globals::Ctl;
 use crate::session::hints;
+use crate::standard::exact_args;
 use cli::{Call, Exit, print};
 use serde_json::Value;
 use std::time::Duration;
@@ -16,9 +17,7 @@ const EVENTS_MAX: usize = 8;
 
 /// Runs `check doctor`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    if !call.args().is_empty() {
-        return Err(Exit::arguments("check doctor command accepts no arguments"));
-    }
+    let [] = exact_args(call, "check doctor command accepts no arguments")?;
 
     let ctl = Ctl::open_diagnosing(call)?;
     if !matches!(ctl.display.format, Format::Simple | Format::Json) {

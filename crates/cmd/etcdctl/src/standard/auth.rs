@@ -5,6 +5,7 @@
 
 use crate::output::Output;
 use crate::session::globals::Ctl;
+use crate::standard::exact_args;
 use crate::standard::kv::rpc_error;
 use api::pb::authpb::{Permission, UserAddOptions, permission::Type};
 use api::pb::etcdserverpb as pb;
@@ -51,14 +52,6 @@ pub static PERMISSION_FLAGS: &[Flag] = &[
 const ROOT: &str = "root";
 /// The range end that means "no upper bound". It is also the smallest possible key.
 const OPEN_END: &[u8] = &[0];
-
-/// Returns exactly `N` positional arguments, or fails with the message `usage_error`.
-fn exact_args<const N: usize>(call: &Call, usage_error: &str) -> Result<[String; N], Exit> {
-    if call.args().len() != N {
-        return Err(Exit::arguments(usage_error));
-    }
-    Ok(std::array::from_fn(|index| call.arg(index).to_string()))
-}
 
 fn print_success(ctl: &Ctl, line: String, header: Option<pb::ResponseHeader>) -> Result<(), Exit> {
     ctl.display.print(Output::AuthChange(&line, header))

@@ -1,17 +1,17 @@
 //! Cluster maintenance commands: `endpoint`, `member`, `alarm`, `defrag`, `move-leader` and
 //! `downgrade`.
 
-use crate::output::log;
-use crate::output::{Format, Health, Output};
+use crate::output::{Format, Health, Output, log};
 use crate::session::globals::Ctl;
+use crate::session::learner;
 use crate::standard::kv::rpc_error;
-use crate::standard::targets;
+use crate::standard::{exact_args, targets};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use cli::progress::Progress;
 use cli::{Call, Exit, Flag, Kind, eprint_line, print, print_line};
 use client::{Cause, Client, Error};
-
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::time::{Duration, Instant};
 
 /// The `--cluster` flag of `endpoint` and `defrag`.
@@ -39,29 +39,12 @@ pub fn health(call: &mut Call) -> Result<(), Exit> {
     let endpoints = targets::endpoints(call, &ctl)?;
 
     let client = ctl.client.with_observer(log::attempt_observer("client"));
-    let clients: Vec<_> =
-        endpoints.into_iter().map(|endpoint| (client.with_endpoint(&endpoint), endpoint)).collect();
 
     // Check all endpoints concurrently, and collect the results in order of completion.
-    let timeout = ctl.timeout();
-    let healths = ctl.block_on(async {
-        let (sender, mut receiver) = tokio::sync::mpsc::channel(clients.len().max(1));
-        for (client, endpoint) in clients {
-            let sender = sender.clone();
-            tokio::spawn(async move {
-                let health = health_of(client, endpoint, timeout).await;
-                // Sending the result cannot fail, because the receiver outlives all senders.
-                let _ = sender.send(health).await;
-            });
-        }
-        drop(sender);
-
-        let mut healths = Vec::new();
-        while let Some(health) = receiver.recv().await {
-            healths.push(health);
-        }
-        healths
-    });
+    let check =
+        |endpoint: String| health_of(client.with_endpoint(&endpoint), endpoint, ctl.timeout());
+    let checks = FuturesUnordered::from_iter(endpoints.into_iter().map(check));
+    let healths: Vec<Health> = ctl.block_on(checks.collect());
 
     if ctl.display.format == Format::Simple {
         show_healths(&healths)?;
@@ -207,16 +190,9 @@ pub fn defrag(call: &mut Call) -> Result<(), Exit> {
     if has_failed { Err(Exit::code(1)) } else { Ok(()) }
 }
 
-fn no_arguments(call: &Call, command: &str) -> Result<(), Exit> {
-    if !call.args().is_empty() {
-        return Err(Exit::arguments(format!("{command} command accepts no arguments")));
-    }
-    Ok(())
-}
-
 /// Runs `alarm list`.
 pub fn alarm_list(call: &mut Call) -> Result<(), Exit> {
-    no_arguments(call, "alarm list")?;
+    let [] = exact_args(call, "alarm list command accepts no arguments")?;
     let ctl = Ctl::open(call)?;
     let response =
         ctl.block_on(ctl.timed().send(pb::AlarmRequest::default())).map_err(rpc_error)?;
@@ -225,7 +201,7 @@ pub fn alarm_list(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `alarm disarm`, which lists the active alarms and deactivates each one.
 pub fn alarm_disarm(call: &mut Call) -> Result<(), Exit> {
-    no_arguments(call, "alarm disarm")?;
+    let [] = exact_args(call, "alarm disarm command accepts no arguments")?;
 
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
@@ -390,13 +366,11 @@ pub fn initial_cluster(response: &pb::MemberAddResponse, name: &str) -> String {
 
 /// Runs `member remove ID`.
 pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
-    if call.args().len() != 1 {
-        return Err(Exit::arguments("member ID is not provided"));
-    }
+    let [arg] = exact_args(call, "member ID is not provided")?;
 
     let ctl = Ctl::open(call)?;
     let timed = ctl.timed();
-    let id = member_id(&ctl, &timed, &call.arg(0), bad_member_id)?;
+    let id = member_id(&ctl, &timed, &arg, bad_member_id)?;
     let request = pb::MemberRemoveRequest { id };
     let response = ctl.block_on(timed.send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::MemberRemove(id, &response))
@@ -404,14 +378,12 @@ pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `member update ID --peer-urls=…`.
 pub fn member_update(call: &mut Call) -> Result<(), Exit> {
-    if call.args().len() != 1 {
-        return Err(Exit::arguments("member ID is not provided"));
-    }
+    let [arg] = exact_args(call, "member ID is not provided")?;
     let peer_ur_ls = peer_urls(call)?;
 
     let ctl = Ctl::open(call)?;
     let timed = ctl.timed();
-    let id = member_id(&ctl, &timed, &call.arg(0), bad_member_id)?;
+    let id = member_id(&ctl, &timed, &arg, bad_member_id)?;
     gocompat::MemberUrl::parse_all(&peer_ur_ls).map_err(Exit::error)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls };
     let response = ctl.block_on(timed.send(request)).map_err(rpc_error)?;
@@ -420,19 +392,17 @@ pub fn member_update(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `member promote ID`.
 pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
-    if call.args().len() != 1 {
-        return Err(Exit::arguments("member ID is not provided"));
-    }
+    let [arg] = exact_args(call, "member ID is not provided")?;
 
     let ctl = Ctl::open(call)?;
     let timed = ctl.timed();
-    let id = member_id(&ctl, &timed, &call.arg(0), bad_member_id)?;
-    let response = ctl.block_on(crate::session::learner::promote(&timed, id));
+    let id = member_id(&ctl, &timed, &arg, bad_member_id)?;
+    let response = ctl.block_on(learner::promote(&timed, id));
 
     let is_behind = response.as_ref().is_err_and(|e| e.is(&api::Error::LearnerNotReady));
     if is_behind
         && cli::advice::is_enabled()
-        && let Some(lag) = ctl.block_on_quietly(crate::session::learner::describe_lag(&ctl, id))
+        && let Some(lag) = ctl.block_on_quietly(learner::describe_lag(&ctl, id))
     {
         cli::advice::hint(lag);
     }
@@ -443,15 +413,13 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `move-leader ID`. Finds the leader among the endpoints and sends the request to it.
 pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
-    if call.args().len() != 1 {
-        return Err(Exit::arguments("move-leader command needs 1 argument"));
-    }
+    let [arg] = exact_args(call, "move-leader command needs 1 argument")?;
 
     let ctl = Ctl::open(call)?;
 
     // All requests share one deadline.
     let timed = ctl.timed();
-    let target_id = member_id(&ctl, &timed, &call.arg(0), |parse_error| parse_error)?;
+    let target_id = member_id(&ctl, &timed, &arg, |parse_error| parse_error)?;
 
     for endpoint in timed.endpoints() {
         let client = timed.with_endpoint(endpoint);

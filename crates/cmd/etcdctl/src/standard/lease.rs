@@ -2,6 +2,7 @@
 
 use crate::output::{Format, Output};
 use crate::session::globals::Ctl;
+use crate::standard::exact_args;
 use api::pb::etcdserverpb as pb;
 use cli::{Call, Exit, Flag, print_line};
 use client::Error;
@@ -42,10 +43,8 @@ fn ttl_seconds(arg: &str) -> Result<i64, Exit> {
 
 /// Runs `lease grant TTL`.
 pub fn grant(call: &mut Call) -> Result<(), Exit> {
-    if call.args().len() != 1 {
-        return Err(Exit::arguments("lease grant command needs TTL argument"));
-    }
-    let ttl = ttl_seconds(&call.arg(0))?;
+    let [arg] = exact_args(call, "lease grant command needs TTL argument")?;
+    let ttl = ttl_seconds(&arg)?;
 
     let ctl = Ctl::open(call)?;
     let response = ctl
@@ -56,10 +55,8 @@ pub fn grant(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `lease revoke ID`.
 pub fn revoke(call: &mut Call) -> Result<(), Exit> {
-    if call.args().len() != 1 {
-        return Err(Exit::arguments("lease revoke command needs 1 argument"));
-    }
-    let id = lease_id(&call.arg(0))?;
+    let [arg] = exact_args(call, "lease revoke command needs 1 argument")?;
+    let id = lease_id(&arg)?;
 
     let ctl = Ctl::open(call)?;
     let response = ctl
@@ -70,10 +67,8 @@ pub fn revoke(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `lease timetolive ID`.
 pub fn time_to_live(call: &mut Call) -> Result<(), Exit> {
-    if call.args().len() != 1 {
-        return Err(Exit::arguments("lease timetolive command needs lease ID as argument"));
-    }
-    let id = lease_id(&call.arg(0))?;
+    let [arg] = exact_args(call, "lease timetolive command needs lease ID as argument")?;
+    let id = lease_id(&arg)?;
     let keys = call.parsed.is_true("keys");
 
     let ctl = Ctl::open(call)?;
@@ -92,10 +87,8 @@ pub fn list(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `lease keep-alive ID`.
 pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
-    if call.args().len() != 1 {
-        return Err(Exit::arguments("lease keep-alive command needs lease ID as argument"));
-    }
-    let id = lease_id(&call.arg(0))?;
+    let [arg] = exact_args(call, "lease keep-alive command needs lease ID as argument")?;
+    let id = lease_id(&arg)?;
     let once = call.parsed.is_true("once");
 
     let ctl = Ctl::open(call)?;

@@ -13,3 +13,13 @@ pub mod snapshot;
 mod targets;
 pub mod txn;
 pub mod watch;
+
+use cli::{Call, Exit};
+
+/// Returns exactly `N` positional arguments, or fails with the message `usage_error`.
+pub fn exact_args<const N: usize>(call: &Call, usage_error: &str) -> Result<[String; N], Exit> {
+    if call.args().len() != N {
+        return Err(Exit::arguments(usage_error));
+    }
+    Ok(std::array::from_fn(|index| call.arg(index)))
+}

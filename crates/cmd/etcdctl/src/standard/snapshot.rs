@@ -3,6 +3,7 @@
 
 use crate::output::log;
 use crate::session::globals::Ctl;
+use crate::standard::exact_args;
 use cli::progress::Progress;
 use cli::{Call, Exit, eprint_line, print};
 use client::snapshot::{self, SavedSnapshot};
@@ -14,10 +15,7 @@ use std::time::Instant;
 
 /// Runs `snapshot save FILE`.
 pub fn save(call: &mut Call) -> Result<(), Exit> {
-    if call.args().len() != 1 {
-        return Err(Exit::arguments("snapshot save expects one argument <filename>"));
-    }
-    let path = call.arg(0);
+    let [path] = exact_args(call, "snapshot save expects one argument <filename>")?;
 
     let ctl = Ctl::open_for_snapshot(call)?;
     let endpoints = ctl.client.endpoints().to_vec();

@@ -13,13 +13,12 @@ use crate::model::clients::{Clients, List};
 use crate::model::gather;
 use crate::session::globals::Ctl;
 use crate::session::hints;
+use crate::standard::exact_args;
 use cli::{Call, Exit, print};
 
 /// Runs `clients`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
-    if !call.args().is_empty() {
-        return Err(Exit::arguments("clients command accepts no arguments"));
-    }
+    let [] = exact_args(call, "clients command accepts no arguments")?;
 
     let ctl = Ctl::open_diagnosing(call)?;
     let is_json = ctl.display.is_json("clients")?;
