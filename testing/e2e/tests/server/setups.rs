@@ -66,7 +66,7 @@ fn service_starts_on_the_files_that_root_has_written() {
         let contents = std::fs::read(&path).unwrap();
         chown(&path, Some(0), Some(0)).unwrap();
 
-        let log = service.try_start().err().expect("an unreadable file was ignored").log;
+        let log = service.try_start().expect_err("an unreadable file was ignored").log;
         assert_eq!((std::fs::read(&path).unwrap(), owner(&path)), (contents, 0));
 
         let command = log.split("run as root: ").nth(1).expect(&log).split('"').next().unwrap();
