@@ -100,7 +100,7 @@ fn is_one_of(value: &str, words: &[&str]) -> bool {
 fn fits(flag: &Flag, name: &str, value: &str) -> bool {
     match flag.name {
         "backup-url" | "restore-url" => value.contains("://"),
-        // Any text can be a secret, but a name like `ENCRYPTION` or `KEY_ID` may hold something else.
+        // Any text can be a secret, but a name like `KEY_ID` may hold something else.
         "backup-recipients" | "backup-auth-key-file" => {
             let name = keys::normalize(name);
             let is_secret = ["key", "keyfile", "passphrase"].iter().any(|end| name.ends_with(end));

@@ -127,7 +127,7 @@ fn write_flag_tables(out: &mut String) {
                 out,
                 "| {name} | {} | {variable} | {} | {help} |",
                 cell(flag.default),
-                cell(&if flag.key.is_empty() { String::new() } else { flag.file_key() })
+                cell(&flag.file_key())
             );
         }
     }
@@ -164,7 +164,7 @@ repeated later. Input that should protect data or access is never just ignored:
 | Input | Prevents the start | Otherwise |
 |---|---|---|
 | A misplaced key, or one that a repeated section omits or that follows `---` | if it would restrict access to a TLS listener or names the member's data, and is not overridden | reported |
-| A misspelled variable; a flag or variable beside a file | if it names the member's data, and no other place is set | reported, if it would restrict access |
+| A misspelled variable; a flag or variable beside a file | if the member would start empty beside the data that it names | reported, if it names data or would restrict access |
 | Quotes, a comment or stray characters around the data directory | if only the cleaned path has the data | reported |
 | A near miss of a backup or restore setting, such as `backup_url` | if its value fits the setting, and it is a file key for a URL or a key, or a URL is set | reported |
 | A near miss of `audit-log-path` or `limits-file` | | reported |

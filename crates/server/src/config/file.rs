@@ -204,6 +204,7 @@ impl<'a> Reader<'a> {
                 KeyMatch::Unknown(similar) => (similar, false),
             };
 
+            let path = cli::masked(&path.replace('\u{2060}', "\u{feff}"));
             if let Some(flag) = similar.filter(|flag| !flag.is_extension())
                 && let Some(meant) = self.meant(flag, value)
             {
@@ -300,7 +301,7 @@ fn ignored_key_warning(path: &str, similar: Option<&Flag>) -> LogRecord {
     let record = LogRecord::new(Level::Warn, "ignoring unknown configuration file key")
         .with_str("key", path)
         .with_str("hint", "correct the key, or remove it");
-    match similar {
+    match similar.filter(|flag| !flag.key.is_empty()) {
         Some(flag) => record.with_str("did-you-mean", &flag.file_key()),
         None => record,
     }

@@ -18,6 +18,8 @@ pub fn report(config: &mut Config, logs: &mut Vec<LogRecord>, problem: String, r
 }
 
 const HIDDEN_DATA: &str = "the member would start without the data that it names";
+/// Never prevents the start, because either data may be the current one.
+const OTHER_DATA: &str = "the member uses other data than the data that it names";
 
 /// Input for one setting that has no effect.
 pub struct Ignored {
@@ -35,7 +37,7 @@ impl Ignored {
     /// that took effect.
     ///
     /// # Errors
-    /// It does harm, is not overridden, and is certain or names the member's data.
+    /// It does harm, is not overridden, and is certain or hides the member's data.
     pub fn check(
         self,
         given: &BTreeSet<&str>,
@@ -45,7 +47,8 @@ impl Ignored {
         let Ignored { flag, meant, is_certain, problem, remedy } = self;
         let Some(harm) = harm_of(flag, &meant, config, given) else { return Ok(false) };
 
-        if !given.contains(flag.id()) && (is_certain || harm == HIDDEN_DATA) {
+        let is_refused = harm == HIDDEN_DATA || (is_certain && harm != OTHER_DATA);
+        if is_refused && !given.contains(flag.id()) {
             return Err(LoadError::Verify(format!("{problem}: {harm}; {remedy}")));
         }
         report(config, logs, format!("{problem}: {harm}"), remedy);
@@ -97,6 +100,9 @@ fn harm_of(
     }
     if hides_data(config, meant) {
         return Some(HIDDEN_DATA);
+    }
+    if has_backend(meant) && meant.data_path() != config.data_path() {
+        return Some(OTHER_DATA);
     }
     if is_protection(flag) && !flag.is_set(config) {
         return Some("the member would run without this protection");

@@ -367,10 +367,9 @@ impl Flag {
     }
 
     /// Returns the setting's key as it is written in the configuration file, such as
-    /// `socket-options: {reuse-port: …}`, or its flag's name if Go etcd has no key for it.
+    /// `socket-options: {reuse-port: …}`. It is empty if Go etcd has no key for it.
     pub fn file_key(&self) -> String {
         match self.key.matches('.').count() {
-            _ if self.key.is_empty() => self.name.to_owned(),
             0 => self.key.to_owned(),
             depth => format!("{}: …{}", self.key.replace('.', ": {"), "}".repeat(depth)),
         }

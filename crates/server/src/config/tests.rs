@@ -1151,6 +1151,9 @@ fn a_misspelled_key_does_not_move_a_member_away_from_its_wal() {
     std::fs::write(dir.join(" /member/snap/db"), "").unwrap();
     assert!(loaded("", &variables).config.warnings[0].remedy.contains("keep both"));
 
+    let both = loaded("", &[variables[0], ("ETCD_DATADIR", dir_text), variables[1]]);
+    assert!(both.config.warnings[1].problem.contains("uses other data"));
+
     std::fs::remove_dir_all(dir).unwrap();
 }
 

@@ -254,9 +254,6 @@ fn transactions() {
         "\nput k v --lease=zz\n\n\n",
         "\nput k v --lease=99\n\n\n",
         "\nput \"q\\x01\" \"\\u00e9\"\nget \"q\\x01\"\n\n\n",
-        "",
-        "\n",
-        "ver(\"a\") = \"0\"",
     ];
     for input in inputs {
         for line in ["txn", "txn -w json", "txn -w fields", "txn -i", "txn -w table"] {

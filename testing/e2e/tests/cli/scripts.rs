@@ -76,7 +76,16 @@ fn endpoints_and_stray_words_are_read_as_meant() {
     };
     assert_eq!(txn("\nput k v\u{a0}\n\n\n# set k\nEND\n").out, "SUCCESS\n\nOK\n");
     assert!(txn("\nput k w\n\n\n# too\ndel k\n").err.contains("line 6: del k"));
-    assert!(txn("\nput k w\n\n").err.contains("must follow the failure requests"));
+    for (input, list) in [
+        ("", "compares"),
+        ("ver(\"a\") = \"0\"", "compares"),
+        ("\n", "success requests"),
+        ("\nput k w\n\n", "failure requests"),
+    ] {
+        let output = txn(input);
+        assert_eq!((output.code, &*output.out), (Some(3), ""));
+        assert!(output.err.starts_with("Error: EOF") && output.err.contains(list), "{output:?}");
+    }
     assert_eq!(etcdctl.ok("get k"), "k\nv\n");
 }
 

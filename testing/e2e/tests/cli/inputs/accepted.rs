@@ -50,9 +50,9 @@ pub const ACCEPTED: &[Accepted] = &[
         },
     },
     Accepted {
-        row: "`--endpoints=` without an endpoint, for `endpoint` subcommands",
+        row: "`--endpoints=` without an endpoint, for `endpoint` subcommands and `defrag`",
         applies: |input, found| {
-            input.arguments.starts_with(&["endpoint".to_owned()])
+            input.arguments.first().is_some_and(|name| matches!(&**name, "endpoint" | "defrag"))
                 && refuses(found, "no available endpoints")
         },
     },
