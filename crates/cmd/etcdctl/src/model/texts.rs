@@ -33,7 +33,7 @@ fn parse_dial_error(text: &str) -> DialFailure {
         DialFailure::TimedOut
     } else if CLOSED.iter().any(|start| text.starts_with(start)) {
         DialFailure::Closed
-    } else if text.contains(": Connection refused") {
+    } else if text.contains(": Connection refused") && !text.contains(": proxyconnect ") {
         DialFailure::Refused
     } else {
         DialFailure::Other

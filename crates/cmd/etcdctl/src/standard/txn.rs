@@ -371,7 +371,7 @@ fn words_until(
                 (word.to_vec(), after)
             }
         };
-        let after = after.strip_prefix(b";").unwrap_or(after);
+        let after = if after == b";" { &[] } else { after };
         if after.first().is_some_and(|byte| !byte.is_ascii_whitespace()) {
             return Err("text follows a closing quote; write a quote inside double quotes as \\\"");
         }
@@ -427,6 +427,7 @@ mod tests {
             "del /a --prev-kv yes",
             "put color dark #333",
             "put k Apt # 4",
+            r#"del "/app/a"; done"#,
             r##"put k "{"#text":"hi"}""##,
             r##"put "k" # note"##,
             r##"put "k"#v"##,
@@ -473,7 +474,7 @@ mod tests {
         }
         assert_eq!(read("val(\"k\")\t=\u{a0}\"v\"", "del k"), read(compare, "del k"));
         assert_eq!(read(&format!("{compare};"), "put k 'v' #note"), read(compare, "put k v"));
-        assert_eq!(read(compare, "put k 'v';"), read(compare, "put k 'v'; // note"));
+        assert_eq!(read(compare, "put k 'v';"), read(compare, "put k 'v' // note"));
 
         let value = &read(compare, "put --lease 5 'k' #fff").success[0].request;
         assert!(matches!(value, Some(Op::RequestPut(put)) if put.value == "#fff"), "{value:?}");
