@@ -8,7 +8,7 @@ import { readFileSync, readdirSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import protobuf from "protobufjs";
 
-const VERSION = "v0.38.0";
+const VERSION = "v0.37.4";
 const MODULES = ["api", "apimachinery", "kube-aggregator"];
 
 const root = new protobuf.Root();
