@@ -690,15 +690,17 @@ test(
       body: JSON.stringify({ key: btoa("gateway") }),
     });
     assert.doesNotMatch(cluster.ctl("top", "--interval=200ms"), /unix socket/);
-    // Nothing reads this watcher's output.
-    start(`${PROGRAMS}/etcdctl`, [first, "watch", "--prefix", "hot", "--rev=1"]);
+    const watcher = start(`${PROGRAMS}/etcdctl`, [first, "watch", "--prefix", "hot", "--rev=1"]);
     await eventually(() => {
-      for (let n = 0; n < 8; n++)
+      for (let n = 0; n < 24; n++) {
+        // The watcher runs long enough to connect, and then falls behind.
+        watcher.kill(n ? "SIGSTOP" : "SIGCONT");
         run(`${PROGRAMS}/etcdctl`, [first, "put", "hot\x1b[2J/k"], "x".repeat(1e6));
+      }
       const top = cluster.ctl("top", "--interval=200ms");
       assert.match(
         top,
-        /CLIENT .*\n127\.[^]*BUSIEST PREFIX .*\nhot\?\[2J\/ [^]*LARGEST PREFIX .*\nhot.* 1 +1.0MB[^]*LAGGING.*\n127.* m1 +hot [^]*SLOW/,
+        /CLIENT .*\n127\.[^]*BUSIEST PREFIX .*\nhot\\u001b\[2J\/ [^]*LARGEST PREFIX .*\nhot.* 1 +1.0MB[^]*LAGGING.*\n127.* m1 +hot [^]*SLOW/,
       );
     });
     await see("hot\\x1b[2J/", "Busiest prefixes");
