@@ -17,9 +17,25 @@ pub fn report(config: &mut Config, logs: &mut Vec<LogRecord>, problem: String, r
     config.warnings.push(SettingWarning { problem, remedy });
 }
 
-const HIDDEN_DATA: &str = "the member would start without the data that it names";
-/// Never prevents the start, because either data may be the current one.
-const OTHER_DATA: &str = "the member uses other data than the data that it names";
+/// What happens because a setting has no effect.
+#[derive(Clone, Copy)]
+enum Harm {
+    HiddenData,
+    OtherData,
+    NoProtection,
+    OpenListener,
+}
+
+impl Harm {
+    fn text(self) -> &'static str {
+        match self {
+            Harm::HiddenData => "the member would start without the data that it names",
+            Harm::OtherData => "the member uses other data than the data that it names",
+            Harm::NoProtection => "the member would run without this protection",
+            Harm::OpenListener => "the member would accept the connections that it forbids",
+        }
+    }
+}
 
 /// Input for one setting that has no effect.
 pub struct Ignored {
@@ -47,11 +63,18 @@ impl Ignored {
         let Ignored { flag, meant, is_certain, problem, remedy } = self;
         let Some(harm) = harm_of(flag, &meant, config, given) else { return Ok(false) };
 
-        let is_refused = harm == HIDDEN_DATA || (is_certain && harm != OTHER_DATA);
+        let is_refused = match harm {
+            Harm::HiddenData => true,
+            // Either data may be the current one.
+            Harm::OtherData => false,
+            Harm::NoProtection | Harm::OpenListener => is_certain,
+        };
+
+        let problem = format!("{problem}: {}", harm.text());
         if is_refused && !given.contains(flag.id()) {
-            return Err(LoadError::Verify(format!("{problem}: {harm}; {remedy}")));
+            return Err(LoadError::Verify(format!("{problem}; {remedy}")));
         }
-        report(config, logs, format!("{problem}: {harm}"), remedy);
+        report(config, logs, problem, remedy);
         Ok(true)
     }
 }
@@ -89,23 +112,18 @@ pub fn check_unused<'a>(
 }
 
 /// Returns the harm of running with `config` in place of `meant`, which may differ in `flag`.
-fn harm_of(
-    flag: &Flag,
-    meant: &Config,
-    config: &Config,
-    given: &BTreeSet<&str>,
-) -> Option<&'static str> {
+fn harm_of(flag: &Flag, meant: &Config, config: &Config, given: &BTreeSet<&str>) -> Option<Harm> {
     if meant == config || !flag.is_set(meant) {
         return None;
     }
     if hides_data(config, meant) {
-        return Some(HIDDEN_DATA);
+        return Some(Harm::HiddenData);
     }
     if has_backend(meant) && meant.data_path() != config.data_path() {
-        return Some(OTHER_DATA);
+        return Some(Harm::OtherData);
     }
     if is_protection(flag) && !flag.is_set(config) {
-        return Some("the member would run without this protection");
+        return Some(Harm::NoProtection);
     }
 
     let (urls, requires_certificates) = match keys::tls_side(flag)? {
@@ -135,8 +153,7 @@ fn harm_of(
     };
 
     let uses_tls = urls.iter().any(|url| url.is_tls());
-    (restricts_access && uses_tls)
-        .then_some("the member would accept the connections that it forbids")
+    (restricts_access && uses_tls).then_some(Harm::OpenListener)
 }
 
 /// Returns whether `meant` names a WAL or a backend, and `config` a place without one.
