@@ -159,7 +159,7 @@ const UNKNOWN_KEYS: &str = "
 ## Ignored settings
 
 An unknown key is ignored, with a warning that names the right key if there is one. So are the keys of a section that is
-repeated later. Input that should protect data or access is never just ignored:
+repeated later. The following input gets more than a warning, because it should protect data or access:
 
 | Input | Prevents the start | Otherwise |
 |---|---|---|
