@@ -8,7 +8,7 @@ import { readFileSync, readdirSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import protobuf from "protobufjs";
 
-const VERSION = "v0.37.4";
+const VERSION = "v0.38.0";
 const MODULES = ["api", "apimachinery", "kube-aggregator"];
 
 const root = new protobuf.Root();
@@ -30,6 +30,11 @@ for (const module of MODULES) {
     packages.set(root.lookup(`.${name}`), { apiVersion, source });
   }
 }
+
+// The generated.proto of this type omits the field that its Go code writes.
+root
+  .lookupType("k8s.io.apimachinery.pkg.apis.meta.v1.FieldsV1")
+  .add(new protobuf.Field("Raw", 1, "bytes"));
 
 const nameOf = (type) => `${packages.get(type.parent).apiVersion}.${type.name}`;
 const lines = [];
