@@ -10,11 +10,13 @@ use oxetcd_e2e::inject::Injection;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary, programs_dir};
 use oxetcd_e2e::process::{Launch, Server, free_ports, run, run_with_input, stdout_of, text};
 use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::Wire;
 use oxetcd_e2e::{http, request};
 use prost::Message as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use std::time::Duration;
 
 pub(super) const AUTOPILOT: &[&str] = &["--autopilot"];
 pub(super) const FIRST_SEGMENT: &str = "wal/0000000000000000-0000000000000000.wal";
@@ -733,7 +735,9 @@ async fn members_that_return_after_a_recovery_wait_for_the_operator() {
     for server in &returned {
         expect_log(server, "has been recovered as a new cluster");
     }
-    assert!(cluster.put(1, "split").await.is_err());
+    let several_elections = Wire::lazy(&cluster.url(1), Duration::from_secs(8));
+    let split = request::put("split", "v");
+    assert!(several_elections.unary::<_, pb::PutResponse>(request::PUT, &split).await.is_err());
 
     cluster.kill(0);
     let resume = ["--endpoints", &cluster.url(1), "cluster", "resume", "--yes", "-w", "json"];

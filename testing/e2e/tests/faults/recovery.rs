@@ -6,7 +6,7 @@ use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
-use oxetcd_e2e::wire::Wire;
+use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
 use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -72,10 +72,12 @@ async fn second_process_does_not_modify_locked_data_dir() {
     for path in &temp_files {
         fs::write(path, "in progress").expect("failed to write the file");
     }
-    let failure = Launch::new(&oxetcd_binary(), &data)
-        .try_start()
-        .expect_err("a second process should fail to lock the data directory");
-    assert!(failure.log.contains("lock"), "{failure}");
+
+    // As in Go etcd, the second process waits for the lock.
+    let second = Launch::new(&oxetcd_binary(), &data).spawn();
+    assert!(second.wait_for_log("flocked by another process", RPC_TIMEOUT), "{}", second.log());
+    assert!(!second.log().contains("ready to serve"), "{}", second.log());
+
     for path in &temp_files {
         assert!(path.exists(), "{} is gone", path.display());
     }
