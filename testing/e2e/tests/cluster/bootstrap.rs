@@ -8,7 +8,7 @@ use oxetcd_e2e::process::{Launch, Server, StartFailure};
 use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -719,4 +719,48 @@ async fn member_fast_forwards_election_ticks_after_connecting_to_peers() {
     let cluster = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}"));
     put_with_retry(&cluster.members[0], "k").await;
     cluster.wait_for_log("initialized peer connections; fast-forwarding election ticks");
+}
+
+#[tokio::test]
+async fn added_member_starts_although_the_first_peer_does_not_list_it_yet() {
+    // Peers are asked in the order of their URLs.
+    let dir = TempDir::new("lagging-peer");
+    let mut launches = ["a", "b", "c"].map(|name| Launch::new(&oxetcd_binary(), &dir.join(name)));
+    launches.sort_by_key(Launch::peer_url);
+    let [lagging, leader, added] = launches;
+    let initial = format!(
+        "--initial-cluster=lagging={},default={},added={}",
+        lagging.peer_url(),
+        leader.peer_url(),
+        added.peer_url()
+    );
+
+    let leader = leader.with_flags(&["--max-learners=2"]).start();
+    let client = Wire::retrying(&leader.client_url());
+    let add = async |launch: &Launch| {
+        let add = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner: true };
+        let _: pb::MemberAddResponse = client.unary(request::MEMBER_ADD, &add).await.unwrap();
+    };
+    add(&lagging).await;
+
+    // The lagging peer repeats the member list of this moment.
+    let mut old_list = Vec::new();
+    let mut peer = std::net::TcpStream::connect(("127.0.0.1", leader.launch().peer_port)).unwrap();
+    peer.write_all(b"GET /members HTTP/1.0\r\n\r\n").unwrap();
+    peer.read_to_end(&mut old_list).unwrap();
+    let listener = std::net::TcpListener::bind(("127.0.0.1", lagging.peer_port)).unwrap();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut head = [0; 4096];
+            if stream.read(&mut head).is_ok() && head.starts_with(b"GET /members") {
+                let _ = stream.write_all(&old_list);
+            }
+        }
+    });
+
+    add(&added).await;
+    let flags = ["--name=added", &initial, "--initial-cluster-state=existing", "--max-learners=2"];
+    if let Err(failure) = added.with_flags(&flags).try_start() {
+        panic!("{failure:?}");
+    }
 }

@@ -242,7 +242,7 @@ fn from_initial_members(
     Ok(Bootstrap { initial, ..Bootstrap::default() })
 }
 
-/// Joins an existing cluster, using the member list of the first peer that responds.
+/// Joins an existing cluster, using the first peer's member list that matches the flags.
 fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
     let urls_map = configured_members(config)?;
     config::verify_join_existing(&config.name, &urls_map)?;
@@ -251,15 +251,23 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
     }
 
     let peers = RemotePeers::new(config, &urls_map, connector.clone())?;
-    let cluster = peers.cluster()?;
-    let id = cluster.assign_ids(config, &urls_map)?;
-    peers.check_versions(&cluster, id)?;
+    let first = peers.cluster()?;
+    let others = peers.query_all().into_iter().map(|(_, cluster, _)| cluster);
+    let others: Vec<RemoteCluster> = others.filter(|other| other.id == first.id).collect();
+
+    // The peer that responded first may lag, and not list this member yet.
+    let (id, cluster) = match first.assign_ids(config, &urls_map) {
+        Ok(id) => (id, &first),
+        Err(error) => {
+            let assign =
+                |other| Some((RemoteCluster::assign_ids(other, config, &urls_map).ok()?, other));
+            others.iter().find_map(assign).ok_or(error)?
+        }
+    };
+    peers.check_versions(cluster, id)?;
     cluster.check_learners(config)?;
 
-    // The peer that responded first may lag.
-    let lists_as_run =
-        |(_, other, _): &(_, RemoteCluster, _)| other.id == cluster.id && other.has_run(id);
-    let has_run = cluster.has_run(id) || peers.query_all().iter().any(lists_as_run);
+    let has_run = first.has_run(id) || others.iter().any(|other| other.has_run(id));
     if has_run {
         tracing::warn!(
             "local-member-id" = format!("{id:x}"),
@@ -272,7 +280,7 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
     Ok(Bootstrap {
         initial: InitialCluster { cluster_id: cluster.id, id, members: Vec::new() },
         joined: Joined { has_run, ..Joined::default() },
-        remotes: cluster.members,
+        remotes: cluster.members.clone(),
         ..Bootstrap::default()
     })
 }
