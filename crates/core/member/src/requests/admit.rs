@@ -243,9 +243,7 @@ impl<T> Member<T> {
     /// Returns `responder` if the disk and the quota allow `cost` more bytes, and otherwise rejects
     /// the request. A full disk raises no alarm, so writes resume as soon as space is freed.
     fn check_space(&mut self, responder: T, cost: i64) -> Option<T> {
-        // The leader decides for a follower's writes, which the other disks may have room for.
-        let is_follower = self.leader_term.is_none() && self.has_peers();
-        if cost > 0 && !self.has_space_for(cost as u64) && !is_follower {
+        if cost > 0 && !self.has_space_for(cost as u64) && self.decides_on_space() {
             self.reply(responder, Err(api::Error::NoSpace));
             return None;
         }
@@ -262,21 +260,25 @@ impl<T> Member<T> {
         self.config.quota_bytes <= 0 || cost == 0 || size() + cost < self.config.quota_bytes
     }
 
-    /// Delays further writes while the pending `ignore_value` copies could fill the quota.
-    ///
+    /// Delays further writes while a worst case could fill the disk or the quota, so that it never
+    /// rejects one.
+    pub(crate) fn stall_behind_estimates(&mut self) {
+        if self.is_space_uncertain() || self.may_copies_fill_quota() {
+            self.backpressure.stall();
+        }
+    }
+
     /// An earlier entry from any member may enlarge a value up to the size of a request, so the
-    /// size of a copy is certain only once it is applied. This worst case never rejects a write.
-    pub(crate) fn stall_behind_copies(&mut self) {
+    /// size of an `ignore_value` copy is certain only once it is applied.
+    fn may_copies_fill_quota(&self) -> bool {
         let copies = self.proposals.copied_values();
         if copies == 0 || self.config.quota_bytes <= 0 {
-            return;
+            return false;
         }
 
         let worst_bytes = copies.saturating_mul(self.config.max_request_bytes);
         let free_bytes = self.config.quota_bytes - self.apply.status().size_in_use;
-        if worst_bytes >= usize::try_from(free_bytes).unwrap_or(0) {
-            self.backpressure.stall();
-        }
+        worst_bytes >= usize::try_from(free_bytes).unwrap_or(0)
     }
 
     /// Proposes the NOSPACE alarm, and fails the request once the alarm is active. A learner only

@@ -190,6 +190,22 @@ impl<T> Member<T> {
         self.space.has_space()
     }
 
+    /// Returns whether only the estimate for the writes that are not in pages yet could reject the
+    /// next one. Their real size is known after the flush.
+    pub(crate) fn is_space_uncertain(&self) -> bool {
+        let request_bytes = self.config.max_request_bytes;
+        let estimated_bytes = self.apply.status().new_bytes + self.uncommitted_bytes();
+        estimated_bytes > request_bytes
+            && self.decides_on_space()
+            && self.space.has_space()
+            && !self.backend_fits(request_bytes as u64)
+    }
+
+    /// The leader decides for a follower's writes, which the other disks may have room for.
+    pub(crate) fn decides_on_space(&self) -> bool {
+        self.leader_term.is_some() || !self.has_peers()
+    }
+
     /// Returns whether all accepted writes and `bytes` more leave the backend's reserve unused.
     pub(crate) fn backend_fits(&self, bytes: u64) -> bool {
         let status = self.apply.status();
