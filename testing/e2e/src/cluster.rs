@@ -298,8 +298,7 @@ impl TestCluster {
         let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![launch.peer_url()] };
         let updated: pb::MemberUpdateResponse =
             self.reconfigure(via, request::MEMBER_UPDATE, &request).await;
-        // The new member may fetch the member list from any peer, and exits if that peer still has
-        // the mistyped URL.
+        // A Go member fetches the member list from one peer, and exits if that one lags.
         let is_corrected =
             |member: &pb::Member| member.id == id && member.peer_ur_ls == request.peer_ur_ls;
         for n in self.running() {
@@ -315,8 +314,7 @@ impl TestCluster {
             member.peer_ur_ls.iter().map(|url| format!("{own}={url}")).collect::<Vec<_>>().join(",")
         };
         let initial: Vec<String> = members.iter().map(named).collect();
-        // The new member may fetch the member list from any peer, and exits if it is not yet on
-        // that peer's list.
+        // A Go member fetches the member list from one peer, and exits if that one lags.
         self.wait_for_member_count_on_all(members.len()).await;
         self.launches.push(launch.with_flags(&[
             &format!("--name={name}"),

@@ -136,7 +136,7 @@ impl World {
         let bytes = if is_large { self.rng.below(2 << 20) as usize } else { 8 << 10 };
         let request = Claim { purpose: Purpose::State, bytes };
         let is_free = self.accountant.used() + bytes <= CAPACITY;
-        if !self.accountant.try_hold(&client, Claim::default(), request) {
+        if self.accountant.try_hold(&client, Claim::default(), request).is_err() {
             self.count("requests refused on arrival");
             if is_free || is_modest {
                 return Err(format!("{bytes} bytes were refused to {client:?}"));
@@ -168,7 +168,7 @@ impl World {
             match stage {
                 Stage::Running(work) if self.rng.one_in(2) => {
                     let claim = Claim { purpose: Purpose::Transit, bytes: work.bytes };
-                    if !self.accountant.try_hold(client, *work, claim) {
+                    if self.accountant.try_hold(client, *work, claim).is_err() {
                         return Err("a response was refused the memory of its request".into());
                     }
                     *stage = Stage::Sending { claim, unread: claim.bytes };
@@ -191,7 +191,8 @@ impl World {
     fn carry_out_decisions(&mut self) -> Result<(), String> {
         loop {
             let used = self.accountant.used();
-            if used > CAPACITY / 16 * 17 + (self.clients.len() << 16) {
+            // Two margins, and the loan for new requests.
+            if used > CAPACITY / 16 * 19 + (self.clients.len() << 16) {
                 return Err(format!("the claims have grown to {used} bytes"));
             }
 
@@ -221,7 +222,7 @@ impl World {
                     None => self.accountant.record(&client, claim, Claim::default()),
                 }
             }
-            Decision::Refuse(id) => {
+            Decision::Refuse(id, _) => {
                 self.count("requests refused after a wait");
                 let Some(client) = self.end(id) else { return Ok(()) };
                 if !is_short || !self.has_large_requests || client.behavior == Behavior::Modest {

@@ -112,8 +112,6 @@ pub struct Tuning {
     /// Memory of the [key index](store::Applied::index_bytes) at which the member raises NOSPACE,
     /// in bytes.
     pub max_index_bytes: usize,
-    /// Maximum number of requests that are being forwarded to the leader.
-    pub max_forwards: usize,
     /// Period over which the database's growth is measured. It has no flag; simulations lower it.
     pub space_window_ms: u64,
     /// How long the size in use must stay well below the quota before NOSPACE is cleared. It has no
@@ -162,7 +160,6 @@ impl Default for Tuning {
             max_log_bytes: 256 << 20,
             log_retention: LogRetention::Entries,
             max_index_bytes: usize::MAX,
-            max_forwards: 2 << 20,
             space_window_ms: 10_000,
             nospace_clear_ms: 10_000,
             reclaim_min_bytes: 1 << 20,

@@ -202,7 +202,9 @@ impl<T: Responder> Member<T> {
                     self.start_call(call);
                 }
             }
-            Input::Raft(peer) if self.backpressure.accepts(&peer.message) => self.receive(*peer),
+            Input::Raft(peer) if peer.is_invited || self.backpressure.accepts(&peer.message) => {
+                self.receive(*peer)
+            }
             Input::Raft(peer) => self.on_no_memory_for(&peer.message),
             Input::NoSpaceForSnapshot(position) => self.on_no_space_for(position),
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
@@ -299,7 +301,7 @@ impl<T: Responder> Member<T> {
     fn start_call(&mut self, call: Call<T>) {
         let id = self.ids.peek();
         self.admit_call(call);
-        self.stall_behind_copies();
+        self.stall_behind_estimates();
 
         if self.proposals.responder(id).is_some_and(|responder| !responder.has_deadline()) {
             self.proposals.mark_without_deadline(id);
@@ -330,7 +332,7 @@ impl<T: Responder> Member<T> {
         let proposed = self.proposals.submitted_bytes() + self.proposals.copied_bytes();
         self.backpressure.count_unapplied(proposed, received);
         self.backpressure.count_unwritten(self.unwritten_bytes().max(proposed));
-        self.stall_behind_copies();
+        self.stall_behind_estimates();
 
         self.backpressure.update_apply_backlog(apply_gap);
         if self.is_pipelined() || self.space.wal_inflight_bytes() == 0 {
@@ -368,8 +370,7 @@ impl<T: Responder> Member<T> {
         }
         self.start_log_reads();
 
-        let capacity = self.config.tuning.max_forwards;
-        self.forwarder.poll(self.now_ms, self.raft.leader(), capacity, &mut self.out.outputs);
+        self.forwarder.poll(self.now_ms, self.raft.leader(), &mut self.out.outputs);
         Ok(())
     }
 

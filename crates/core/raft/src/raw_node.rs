@@ -445,6 +445,11 @@ impl RawNode {
         self.raft.tracker.progress.iter().map(|(id, progress)| (*id, progress))
     }
 
+    /// Returns the replication progress of member `id`.
+    pub fn progress_of(&self, id: MemberId) -> Option<&Progress> {
+        self.raft.tracker.progress.get(&id)
+    }
+
     /// Returns the active configuration of voters and learners.
     pub fn member_config(&self) -> &MemberConfig {
         &self.raft.tracker.config
@@ -485,6 +490,12 @@ impl RawNode {
     /// Panics if the indexes or terms of the entries differ from those in the log.
     pub fn send_evicted(&mut self, to: MemberId, entries: Vec<Entry>) {
         self.raft.send_evicted(to, entries);
+    }
+
+    /// Sends a snapshot to follower `to` in place of the evicted entries that it awaits. If the
+    /// transfer fails, it awaits them again.
+    pub fn send_snapshot(&mut self, to: MemberId) {
+        self.raft.maybe_send_snapshot(to);
     }
 
     /// Returns all resident entries after `index`, including unstable ones.

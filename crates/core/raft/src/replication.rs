@@ -120,7 +120,7 @@ impl Raft {
 
     /// Sends a raft snapshot if the follower was recently active and the snapshot covers all
     /// compacted entries. Returns whether it was sent.
-    fn maybe_send_snapshot(&mut self, to: MemberId) -> bool {
+    pub fn maybe_send_snapshot(&mut self, to: MemberId) -> bool {
         let id = self.id;
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return false };
         if !progress.recent_active {

@@ -148,7 +148,7 @@ fn scenario() {
         let must_wait = writing && n % MAX_STEPS_PER_FLUSH == 0;
         let finished = if must_wait { done_queue.recv().ok() } else { done_queue.try_recv().ok() };
         if let Some(job) = finished {
-            world.store.finish_flush(job).unwrap();
+            world.store.finish_flush(job);
             writing = false;
         }
 
@@ -163,7 +163,7 @@ fn scenario() {
     }
 
     if writing {
-        world.store.finish_flush(done_queue.recv().unwrap()).unwrap();
+        world.store.finish_flush(done_queue.recv().unwrap());
     }
     drop(jobs);
     writer.join().unwrap();

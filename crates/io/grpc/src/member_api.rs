@@ -46,7 +46,7 @@ pub struct Caller {
     pub span: Option<Arc<dyn Span>>,
     /// Identifies the client's connection, for fair queuing. It is 0 for an internal call.
     pub connection: u32,
-    /// The memory for running the request and for its response. Internal calls have none.
+    /// The memory of the request and of its response. Internal calls have none.
     pub memory: Option<CallMemory>,
     /// Whether the response to a large Range may leave a rest for [`MemberApi::range_rest`]. A
     /// compressed response cannot, because its length is known only at its end.

@@ -79,6 +79,11 @@ pub trait LocalMember: Send + Sync + 'static {
     /// is full, in which case raft retransmits.
     fn receive(&self, message: Message) -> bool;
 
+    /// Returns whether the member has memory for another append. Its stream waits briefly if not.
+    fn has_room_for_append(&self) -> bool {
+        true
+    }
+
     /// Follows the calls of [`LocalMember::receive`] for messages that arrived together, so that
     /// the member can handle them in one step.
     fn flush_received(&self) {}

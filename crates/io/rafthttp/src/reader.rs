@@ -27,6 +27,10 @@ use tokio::time::Instant;
 
 /// Minimum interval between dial attempts (Go etcd's `DialRetryFrequency`).
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an append may wait for the member's memory. A peer closes a stream that it cannot write
+/// to for 5 s.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The reason why a stream could not be opened.
 enum DialError {
@@ -191,6 +195,7 @@ impl Decoder {
 async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String> {
     let mut decoder = Decoder::new(link, kind);
     let mut transfer = link.shared.bulk.begin();
+    let mut pause_end = None;
 
     while let Some(data) = next_chunk(&mut body).await {
         let data = data.map_err(|e| format_error(&e))?;
@@ -207,6 +212,9 @@ async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String>
 
             failpoint::point!("raftDropHeartbeat", |_v| continue);
             if let Frame::Message(message) = frame {
+                if kind == Kind::App && !message.entries.is_empty() {
+                    wait_for_room(link, &mut pause_end).await;
+                }
                 deliver(link, message);
             }
         }
@@ -218,6 +226,19 @@ async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String>
         }
     }
     Ok(())
+}
+
+/// Waits until the member has memory for an append. After `pause_end`, appends no longer wait
+/// until it has had some again.
+async fn wait_for_room(link: &Link, pause_end: &mut Option<Instant>) {
+    while !link.shared.local.has_room_for_append() {
+        if Instant::now() >= *pause_end.get_or_insert_with(|| Instant::now() + PAUSE_MAX) {
+            return;
+        }
+        link.shared.local.flush_received();
+        tokio::time::sleep(PAUSE_POLL_INTERVAL).await;
+    }
+    *pause_end = None;
 }
 
 fn deliver(link: &Link, message: Message) {

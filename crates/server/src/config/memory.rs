@@ -12,7 +12,8 @@ impl Config {
 
 /// Returns the plan for a limit in bytes. 0 means the current limit of the cgroup or the machine.
 pub fn memory_plan(limit: u64) -> MemoryPlan {
-    MemoryPlan::new(if limit == 0 { platform::memory_limit().unwrap_or(u64::MAX) } else { limit })
+    let detected = || platform::memory_limit().map_or(u64::MAX, |limit| limit.bytes);
+    MemoryPlan::new(if limit == 0 { detected() } else { limit })
 }
 
 /// Parses the value of `--memory-limit`, in bytes.

@@ -18,7 +18,7 @@ mod memory;
 mod owners;
 mod signals;
 
-pub use memory::{memory_limit, resident_bytes, volunteer_for_oom_kill};
+pub use memory::{MemoryLimit, memory_limit, resident_bytes, volunteer_for_oom_kill};
 pub use native::*;
 pub use owners::{inherit_owner, inherit_owners_in, missing_owner};
 pub use signals::{is_signal_ignored, with_signals_blocked};
@@ -43,6 +43,13 @@ pub fn host_name() -> String {
 /// Returns the CPU time that the calling thread has used.
 pub fn thread_cpu_time() -> std::time::Duration {
     rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// Returns the CPU time that all threads of this process have used.
+pub fn process_cpu_time() -> std::time::Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime)
+        .try_into()
+        .unwrap_or_default()
 }
 
 /// Returns the number of files that this process may have open.

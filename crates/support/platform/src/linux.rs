@@ -1,6 +1,9 @@
 //! The implementations for Linux.
 
-#![expect(unsafe_code, reason = "rustix does not wrap file leases, OFD locks and sysconf")]
+#![expect(
+    unsafe_code,
+    reason = "rustix does not wrap file leases, OFD locks, sysconf and SO_BUF_LOCK"
+)]
 
 use crate::{flock, portable};
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, SeekFrom};
@@ -109,6 +112,24 @@ pub fn disable_huge_pages() {
 pub fn limit_unsent(socket: &impl std::os::fd::AsFd, bytes: u32) {
     // Some sandboxes lack the option, which is no reason to refuse clients.
     let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes);
+}
+
+/// Fixes a TCP socket's receive buffer at the kernel's initial size, or lets the kernel grow it
+/// again. Linux before 5.14 cannot do the latter.
+pub fn fix_receive_buffer(socket: &impl std::os::fd::AsFd, is_fixed: bool) {
+    if is_fixed {
+        // The kernel doubles this.
+        let _ = socket2::SockRef::from(socket).set_recv_buffer_size(64 << 10);
+        return;
+    }
+
+    let no_locks: libc::c_int = 0;
+    let len = size_of_val(&no_locks) as libc::socklen_t;
+    let fd = socket.as_fd().as_raw_fd();
+    // SAFETY: The descriptor is open, and the kernel reads `len` bytes of `no_locks`.
+    unsafe {
+        libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_BUF_LOCK, (&raw const no_locks).cast(), len)
+    };
 }
 
 /// Returns the address of a Unix socket in the abstract namespace.

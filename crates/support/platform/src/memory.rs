@@ -1,12 +1,28 @@
 //! The memory that the process may use, and that it uses. Both are unknown without Linux's `/proc`.
 
 use std::cell::Cell;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+/// The memory that a machine or a cgroup may use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemoryLimit {
+    pub bytes: u64,
+    /// The directory of the cgroup that sets the limit, if it has version 2.
+    group: Option<PathBuf>,
+}
+
+impl MemoryLimit {
+    /// Returns the bytes of socket buffers that count against the limit. Only cgroup v2 counts any.
+    pub fn socket_bytes(&self) -> u64 {
+        let read = |group: &PathBuf| std::fs::read_to_string(group.join("memory.stat")).ok();
+        self.group.as_ref().and_then(read).and_then(|stat| field(&stat, "sock")).unwrap_or(0)
+    }
+}
+
 /// Returns the lowest of the machine's memory and the limits of this process's cgroup and its
-/// ancestors, in bytes. Returns `None` while the process lacks the resources to read them all.
-pub fn memory_limit() -> Option<u64> {
+/// ancestors. Returns `None` while the process lacks the resources to read them all.
+pub fn memory_limit() -> Option<MemoryLimit> {
     let is_incomplete = Cell::new(false);
     let limit = limit_from(&|path| {
         let error = match std::fs::read_to_string(path) {
@@ -70,9 +86,10 @@ pub fn volunteer_for_oom_kill() {
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
 }
 
-fn limit_from(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
+fn limit_from(read: &dyn Fn(&Path) -> Option<String>) -> Option<MemoryLimit> {
+    let ungrouped = |bytes| MemoryLimit { bytes, group: None };
     let meminfo = read(Path::new("/proc/meminfo")).unwrap_or_default();
-    let mut limits = Vec::from_iter(field(&meminfo, "MemTotal:").map(|kib| kib << 10));
+    let mut limits = Vec::from_iter(field(&meminfo, "MemTotal:").map(|kib| ungrouped(kib << 10)));
 
     // Each line is `ID:controllers:path`. Version 2 has one hierarchy, and names no controllers.
     for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
@@ -89,7 +106,10 @@ fn limit_from(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
             let dir = Path::new(mount).join(group);
             let values = files.iter().filter_map(|file| read(&dir.join(file)));
-            limits.extend(values.filter_map(|text| text.trim().parse::<u64>().ok()));
+            for bytes in values.filter_map(|text| text.trim().parse().ok()) {
+                let group = controllers.is_empty().then(|| dir.clone());
+                limits.push(MemoryLimit { bytes, group });
+            }
         }
 
         // Version 1 also reports the limits of ancestors that a container cannot see, such as
@@ -98,11 +118,13 @@ fn limit_from(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
             let mut groups = Path::new(path.trim_start_matches('/')).ancestors();
             let stat =
                 groups.find_map(|group| read(&Path::new(mount).join(group).join("memory.stat")));
-            limits.extend(stat.and_then(|stat| field(&stat, "hierarchical_memory_limit")));
+            let bytes = stat.and_then(|stat| field(&stat, "hierarchical_memory_limit"));
+            limits.extend(bytes.map(ungrouped));
         }
     }
 
-    limits.into_iter().min()
+    // Of equal limits, the outermost is reached first.
+    limits.into_iter().rev().min_by_key(|limit| limit.bytes)
 }
 
 #[cfg(test)]
@@ -110,6 +132,10 @@ mod tests {
     use super::*;
 
     fn limit_with(cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
+        read_limit(cgroup, files).map(|limit| limit.bytes)
+    }
+
+    fn read_limit(cgroup: &str, files: &[(&str, &str)]) -> Option<MemoryLimit> {
         let proc = [("/proc/meminfo", "MemTotal:     16 kB\n"), ("/proc/self/cgroup", cgroup)];
         limit_from(&|path| {
             let (_, text) = proc.iter().chain(files).find(|(name, _)| path == Path::new(name))?;
@@ -127,6 +153,21 @@ mod tests {
         assert_eq!(limit_with("0::/a/b\n", &files), Some(8000));
         assert_eq!(limit_with("0::/a/b\n", &files[..2]), Some(9000));
         assert_eq!(limit_with("0::/a/b\n", &files[..1]), Some(16 << 10));
+    }
+
+    #[test]
+    fn sockets_are_those_of_the_group_that_sets_the_limit() {
+        let files = [
+            ("/sys/fs/cgroup/pod/etcd/memory.max", "8000\n"),
+            ("/sys/fs/cgroup/pod/memory.max", "8000\n"),
+        ];
+        let limit = read_limit("0::/pod/etcd\n", &files).unwrap();
+        assert_eq!(limit.group, Some("/sys/fs/cgroup/pod".into()));
+
+        let group = tempfile::tempdir().unwrap();
+        let stat = "anon 7\nsock 4096\nsock_throttled 2\n";
+        std::fs::write(group.path().join("memory.stat"), stat).unwrap();
+        assert_eq!(MemoryLimit { group: Some(group.path().into()), ..limit }.socket_bytes(), 4096);
     }
 
     #[test]

@@ -59,6 +59,9 @@ pub fn disable_huge_pages() {}
 /// Does nothing, because only Linux counts socket buffers against a process's memory limit.
 pub fn limit_unsent(_socket: &impl std::os::fd::AsFd, _bytes: u32) {}
 
+/// Does nothing, for the same reason.
+pub fn fix_receive_buffer(_socket: &impl std::os::fd::AsFd, _is_fixed: bool) {}
+
 /// Fails, because only Linux has abstract sockets.
 pub fn abstract_socket(_name: &[u8]) -> io::Result<SocketAddr> {
     Err(io::ErrorKind::Unsupported.into())

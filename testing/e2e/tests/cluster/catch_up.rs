@@ -135,3 +135,37 @@ async fn follower_catches_up_from_raft_log_under_load() {
     let received = run_catch_up(&["--snapshot-catchup-entries=1000000"], 0, missed).await;
     assert!(received < 1.0, "the follower unexpectedly received a database snapshot");
 }
+
+/// Returns the bytes that member `n` has received from its peers since its start.
+fn received_bytes(cluster: &TestCluster, n: usize) -> f64 {
+    let (_, page) = oxetcd_e2e::http::get(&cluster.server(n).client_address(), "/metrics");
+    let series =
+        page.lines().filter(|line| line.starts_with("etcd_network_peer_received_bytes_total"));
+    series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+}
+
+#[tokio::test]
+async fn follower_with_little_memory_gets_each_entry_about_once() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::new("small-follower");
+    let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    cluster.stop(follower);
+
+    let client = cluster.retrying(leader);
+    for n in 0..1000 {
+        let put = request::put(&n.to_string(), &"v".repeat(100_000));
+        let _: pb::PutResponse = client.unary(request::PUT, &put).await.unwrap();
+    }
+    let revision = cluster.put_with_retry(leader, "last").await;
+
+    *cluster.launch(follower) =
+        cluster.launch(follower).clone().with_flags(&["--memory-limit=128MiB"]);
+    cluster.start(follower);
+    cluster.wait_for_revision(follower, revision).await;
+
+    let megabytes = received_bytes(&cluster, follower) / 1e6;
+    println!("received {megabytes:.0} MB");
+    assert!((100.0..130.0).contains(&megabytes), "received {megabytes:.0} MB");
+}

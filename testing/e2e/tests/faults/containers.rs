@@ -2,13 +2,14 @@
 //! Whatever Go etcd completes, oxetcd must complete.
 
 use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::cgroup::MemoryGroup;
 use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::request::{self, Op as _};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{Stream, Wire};
 use sim::rng::Rng;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
@@ -190,61 +191,24 @@ async fn join(tasks: impl Iterator<Item: Future<Output = Outcome> + Send + 'stat
     JoinSet::from_iter(tasks).join_all().await.into_iter().collect()
 }
 
-/// A memory cgroup below that of this process, which is removed on drop.
-struct Cgroup(PathBuf);
-
-impl Cgroup {
-    /// Returns `None` without root or version 1 of cgroups. In version 2, a group that has
-    /// processes cannot limit its children.
-    fn create(name: &str, limit_mib: usize) -> Option<Cgroup> {
-        let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-        let (_, own) = groups.lines().find_map(|line| line.split_once(":memory:"))?;
-        let path = format!("/sys/fs/cgroup/memory{own}/{name}-{}", std::process::id());
-        std::fs::create_dir(&path).ok()?;
-
-        let group = Cgroup(path.into());
-        group.set_limit(limit_mib).ok()?;
-        Some(group)
-    }
-
-    fn set_limit(&self, mib: usize) -> std::io::Result<()> {
-        std::fs::write(self.0.join("memory.limit_in_bytes"), format!("{mib}M"))
-    }
-
-    fn launch(&self, binary: &Path, dir: &TempDir) -> Launch {
-        let enter = format!("echo $$ >{}/cgroup.procs && exec \"$@\"", self.0.display());
-        let mut launch = Launch::new(binary, &dir.join("data"));
-        launch.wrapper = ["sh", "-c", &enter, "sh"].map(Into::into).into();
-        launch
-    }
-
-    /// Runs `workload` on a new server in this group.
-    async fn run(&self, binary: &Path, workload: &Workload) -> Outcome {
-        let dir = TempDir::new("container");
-        let server = self.launch(binary, &dir).start();
-        tokio::time::timeout(2 * TIMEOUT, workload.run(&server)).await?
-    }
-}
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir(&self.0);
-    }
+/// Runs `workload` on a new server in `group`.
+async fn run_in(group: &MemoryGroup, binary: &Path, workload: &Workload) -> Outcome {
+    let dir = TempDir::new("container");
+    let server = group.launch(binary, &dir.join("data")).start();
+    tokio::time::timeout(2 * TIMEOUT, workload.run(&server)).await?
 }
 
 /// Requires oxetcd to complete each workload that Go etcd completes, and at least one.
-async fn compare(name: &str, workloads: impl Iterator<Item = Workload>) {
+async fn compare(workloads: impl Iterator<Item = Workload>) {
     let Some(go) = go_etcd("3.7") else { return };
 
     let mut completed = 0;
     let mut failures = Vec::new();
     for workload in workloads {
-        let Some(group) = Cgroup::create(name, workload.limit_mib) else {
-            return oxetcd_e2e::skipped!("needs root and version 1 of cgroups");
-        };
+        let Some(group) = MemoryGroup::create(workload.limit_mib) else { return };
 
-        let on_go = group.run(&go, &workload).await.is_ok();
-        let ours = group.run(&oxetcd_binary(), &workload).await;
+        let on_go = run_in(&group, &go, &workload).await.is_ok();
+        let ours = run_in(&group, &oxetcd_binary(), &workload).await;
         println!("{workload:?}: Go etcd completes: {on_go}; oxetcd: {ours:?}");
 
         completed += u32::from(on_go);
@@ -259,7 +223,7 @@ async fn generated_workloads_complete_wherever_they_do_on_go() {
     let first = env_count("OXETCD_SEED", 0);
     let seeds = first..first + env_count("OXETCD_WORKLOADS", 6);
 
-    compare("generated", seeds.map(Workload::generate)).await;
+    compare(seeds.map(Workload::generate)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -283,10 +247,8 @@ async fn large_requests_and_many_connections_fit_in_small_containers() {
     let connections = Workload { keys: 10, idle_connections: 1100, ..deletion.clone() };
 
     for workload in [deletion, lists, connections, values] {
-        let Some(group) = Cgroup::create("examples", workload.limit_mib) else {
-            return oxetcd_e2e::skipped!("needs root and version 1 of cgroups");
-        };
-        let outcome = group.run(&oxetcd_binary(), &workload).await;
+        let Some(group) = MemoryGroup::create(workload.limit_mib) else { return };
+        let outcome = run_in(&group, &oxetcd_binary(), &workload).await;
         assert!(outcome.is_ok(), "{workload:?}: {outcome:?}");
     }
 }
@@ -303,13 +265,13 @@ fn member_turns_transparent_huge_pages_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_follows_a_resized_container_unless_it_has_its_own_limit() {
-    let Some(group) = Cgroup::create("resized", 128) else {
-        return oxetcd_e2e::skipped!("needs root and version 1 of cgroups");
-    };
+    let Some(group) = MemoryGroup::create(128) else { return };
     let (dir, fixed_dir) = (TempDir::new("resized"), TempDir::new("not-resized"));
-    let server = group.launch(&oxetcd_binary(), &dir).start();
-    let fixed =
-        group.launch(&oxetcd_binary(), &fixed_dir).with_flags(&["--memory-limit=128MiB"]).start();
+    let server = group.launch(&oxetcd_binary(), &dir.join("data")).start();
+    let fixed = group
+        .launch(&oxetcd_binary(), &fixed_dir.join("data"))
+        .with_flags(&["--memory-limit=128MiB"])
+        .start();
 
     // The response to this Txn has 60 MB, which is too much for 128 MiB.
     let client = Wire::lazy(&server.client_url(), TIMEOUT);

@@ -1,6 +1,7 @@
 //! Checks that malicious input on the client port does not affect other clients and cannot cause
 //! unbounded memory use.
 
+mod floods;
 mod http2;
 mod limit;
 mod memory;

@@ -215,13 +215,13 @@ fn flush_and_verify(store: &mut Store) -> bool {
         if checked_ok(flush.run(&|_| ())).is_none() {
             return false;
         }
-        store.finish_flush(flush).expect("failed to complete a flush that was written");
+        store.finish_flush(flush);
     }
     let (applied, _) = store.publish();
     let before = checked_ok(applied.hash_kv(Revision(0), &|_| ()));
     if let Some(mut flush) = store.freeze() {
         flush.run(&|_| ()).expect("failed to flush the store");
-        store.finish_flush(flush).expect("failed to complete the flush");
+        store.finish_flush(flush);
     }
     let (applied, _) = store.publish();
     assert_eq!(

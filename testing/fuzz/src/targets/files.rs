@@ -388,7 +388,7 @@ static CHECKPOINTED: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| {
         if index % 5 == 0 {
             let mut flush = store.freeze().expect("the store has changes");
             flush.run(&|_| ()).expect("failed to flush");
-            store.finish_flush(flush).expect("failed to finish a flush");
+            store.finish_flush(flush);
         }
     }
     (read(&disk, Path::new(DB)), read(&disk, Path::new(CHECKPOINT_PATH)))

@@ -39,7 +39,7 @@ impl Replica {
     pub fn flush(&mut self) {
         if let Some(mut flush) = self.store.freeze() {
             flush.run(&|_| ()).expect("no faults");
-            self.store.finish_flush(flush).expect("no faults");
+            self.store.finish_flush(flush);
         }
         self.applied = self.store.publish().0;
     }

@@ -35,17 +35,12 @@ const WINDOW_BYTES: usize = 100;
 type Waiter = ((u64, PendingCall), Principal);
 
 /// The unfinished reads of one member.
+#[derive(Default)]
 pub struct Readers {
     coalescer: RangeCoalescer<Waiter>,
     /// Queued and running reads, by call ID. A read shared by identical calls uses the ID of the
     /// first call.
     reads: BTreeMap<u64, Read>,
-}
-
-impl Default for Readers {
-    fn default() -> Readers {
-        Readers { coalescer: RangeCoalescer::new(usize::MAX), reads: BTreeMap::new() }
-    }
 }
 
 enum Read {
@@ -118,9 +113,8 @@ impl World {
             && (*range == popular_list() || self.rng.one_in(QUEUED_ONE_IN))
         {
             match self.readers(id).coalescer.join(range.clone(), waiter) {
-                Ok(Some(range)) => self.delay_read(id, call, Read::Queued(range), QUEUED_US),
-                Ok(None) => self.report.shared_lists += 1,
-                Err(_) => return Err(format!("list {call} was rejected by an unlimited queue")),
+                Some(range) => self.delay_read(id, call, Read::Queued(range), QUEUED_US),
+                None => self.report.shared_lists += 1,
             }
             return Ok(());
         }

@@ -80,7 +80,7 @@ pub fn maintain(store: &mut Store, file_len: u64, settings: &Settings) -> Result
         let failed = |e| Exit::error(format!("cannot write the shadow's database: {e}"));
         let Some(mut flush) = store.freeze_and_sweep(Some(SWEEP_LIMIT)) else { break };
         flush.run(&|_| ()).map_err(failed)?;
-        store.finish_flush(flush).map_err(failed)?;
+        store.finish_flush(flush);
     }
     Ok(())
 }

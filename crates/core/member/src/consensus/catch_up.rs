@@ -4,10 +4,14 @@
 //! as large as the database. The leader keeps only their positions in the raft log, and reads one
 //! message's worth at a time when the follower is ready for it.
 //!
+//! Applying many small entries takes longer than installing a database snapshot, unless the link is
+//! slow. The first entries therefore serve as a [`Trial`] of the link.
+//!
 //! If the WAL cannot supply an entry, the log is compacted past it, so that raft sends a database
 //! snapshot instead.
 
 use crate::{Member, Output};
+use api::raft::Entry;
 use api::{LogIndex, MemberId};
 use disk::SharedDisk;
 use std::collections::BTreeMap;
@@ -19,6 +23,15 @@ const READ_BYTES: usize = 1 << 20;
 /// Number of consecutive failed reads after which the leader gives up. One may be a passing error,
 /// and a database snapshot is expensive.
 const FAILURES_MAX: u32 = 3;
+/// Bytes of entries that show the speed of a link. They take longer than a round trip and a sync.
+const TRIAL_BYTES: usize = 4 << 20;
+/// A follower's time to apply an entry, and to install a record and a byte of a database snapshot,
+/// in seconds. Only their ratios matter on a fast link, and those vary little between machines.
+const APPLY_SECONDS: f64 = 5e-6;
+const INSTALL_RECORD_SECONDS: f64 = 0.5e-6;
+const INSTALL_BYTE_SECONDS: f64 = 3e-9;
+/// How many times as fast a database snapshot must seem, because these times are estimates.
+const SNAPSHOT_ADVANTAGE: f64 = 1.5;
 
 /// A job that reads entries from the WAL for one follower.
 #[derive(Debug)]
@@ -68,8 +81,17 @@ impl CatchUp {
     }
 }
 
+/// The first entries for a follower, after which it may get a database snapshot instead.
+#[derive(Clone, Copy, Debug)]
+struct Trial {
+    since_ms: u64,
+    sent_bytes: usize,
+}
+
 #[derive(Debug, Default)]
 struct Follower {
+    /// `None` once the follower is known to get entries, or has had a database snapshot.
+    trial: Option<Trial>,
     is_reading: bool,
     failures: u32,
     /// The entry after those that were read last.
@@ -88,39 +110,96 @@ impl<T> Member<T> {
             return bookmarks.clear();
         }
 
+        followers.retain(|id, follower| {
+            let matched = self.raft.progress_of(*id).map(|progress| progress.match_index);
+            follower.is_reading || matched.is_some_and(|i| i + 1 < storage.first_resident_index())
+        });
         while bookmarks.first_key_value().is_some_and(|(index, _)| *index < storage.first_index()) {
             bookmarks.pop_first();
         }
 
-        for (id, next) in self.raft.followers_awaiting_evicted() {
-            let follower = followers.entry(id).or_default();
-
-            // A follower without memory for entries drops them, and accepts the next probe at once.
-            if next < follower.next {
-                follower.next = next;
-                follower.retry_at_ms = self.now_ms + self.config.tick_ms;
+        for (id, next) in Vec::from_iter(self.raft.followers_awaiting_evicted()) {
+            if self.continues_with_entries(id, next) {
+                self.start_log_read(id, next);
             }
-            if follower.is_reading || self.now_ms < follower.retry_at_ms {
-                continue;
-            }
-            follower.is_reading = true;
-
-            let last_evicted = storage.end_of_evicted_run(next).expect("the entry is evicted");
-            let lookup = Lookup {
-                term: last_evicted.term,
-                indexes: next..=last_evicted.index,
-                max_bytes: READ_BYTES.min(self.config.tuning.max_log_bytes),
-                start: bookmarks.range(..=next).next_back().map(|(_, bookmark)| *bookmark),
-            };
-            let disk = self.files.disk.clone();
-            let dir = self.files.layout.wal.clone();
-            self.out.push(Output::ReadLog(Box::new(LogReadJob {
-                disk,
-                dir,
-                follower: id,
-                lookup,
-            })));
         }
+    }
+
+    /// Advances the trial of a follower that needs the entries from `next`. Returns whether to send
+    /// more of them now.
+    fn continues_with_entries(&mut self, id: MemberId, next: LogIndex) -> bool {
+        let new = || Follower {
+            trial: Some(Trial { since_ms: self.now_ms, sent_bytes: 0 }),
+            ..Follower::default()
+        };
+        let follower = self.catch_up.followers.entry(id).or_insert_with(new);
+        let Some(trial) = &mut follower.trial else { return true };
+        if next < follower.next {
+            // The entries were lost, and show nothing about the link.
+            trial.sent_bytes = 0;
+        }
+        let trial = *trial;
+
+        // Until the follower has acknowledged the whole trial, this overestimates the link.
+        let trial_bytes = TRIAL_BYTES.min(self.config.tuning.max_log_bytes);
+        let seconds_per_byte = (self.now_ms - trial.since_ms) as f64 / 1e3 / trial_bytes as f64;
+        let prefers_snapshot = self.is_snapshot_sooner(next, seconds_per_byte);
+
+        let is_sent = trial.sent_bytes >= trial_bytes;
+        let is_acknowledged = self.raft.progress_of(id).is_some_and(|p| p.match_index + 1 == next);
+        if prefers_snapshot && !(is_sent && is_acknowledged) {
+            return !is_sent;
+        }
+
+        self.catch_up.followers.entry(id).or_default().trial = None;
+        if prefers_snapshot {
+            self.raft.send_snapshot(id);
+        }
+        !prefers_snapshot
+    }
+
+    /// Returns whether a database snapshot would clearly end sooner than the entries from `next`.
+    fn is_snapshot_sooner(&self, next: LogIndex, seconds_per_byte: f64) -> bool {
+        // A quorum that needs the follower waits only until it has the entries, not for its apply.
+        let has_committed = self.leader_term == Some(self.applied.term());
+        let entries = self.applied.index().ahead_of(next);
+        let follows_snapshot = self.outgoing_snapshots.retained_after().is_some();
+        if !has_committed || entries <= self.config.catchup_entries || follows_snapshot {
+            return false;
+        }
+
+        // The entries are no larger than the database, so only their apply can make them slower.
+        let by_entries = entries as f64 * APPLY_SECONDS;
+        let by_snapshot = self.db_bytes() as f64 * (seconds_per_byte + INSTALL_BYTE_SECONDS)
+            + self.applied.record_count() as f64 * INSTALL_RECORD_SECONDS;
+        SNAPSHOT_ADVANTAGE * by_snapshot < by_entries
+    }
+
+    fn start_log_read(&mut self, id: MemberId, next: LogIndex) {
+        let CatchUp { followers, bookmarks, .. } = &mut self.catch_up;
+        let follower = followers.entry(id).or_default();
+
+        // A follower without memory for entries drops them, and accepts the next probe at once.
+        if next < follower.next {
+            follower.next = next;
+            follower.retry_at_ms = self.now_ms + self.config.tick_ms;
+        }
+        if follower.is_reading || self.now_ms < follower.retry_at_ms {
+            return;
+        }
+        follower.is_reading = true;
+
+        let last_evicted =
+            self.raft.storage().end_of_evicted_run(next).expect("the entry is evicted");
+        let lookup = Lookup {
+            term: last_evicted.term,
+            indexes: next..=last_evicted.index,
+            max_bytes: READ_BYTES.min(self.config.tuning.max_log_bytes),
+            start: bookmarks.range(..=next).next_back().map(|(_, bookmark)| *bookmark),
+        };
+        let disk = self.files.disk.clone();
+        let dir = self.files.layout.wal.clone();
+        self.out.push(Output::ReadLog(Box::new(LogReadJob { disk, dir, follower: id, lookup })));
     }
 
     /// Sends the entries that a job has read, if the follower still needs them.
@@ -133,6 +212,10 @@ impl<T> Member<T> {
         match result {
             Ok(Found { entries, start, end }) => {
                 state.next = first_index + entries.len() as u64;
+                if let Some(trial) = &mut state.trial {
+                    trial.sent_bytes += entries.iter().map(Entry::encoded_len).sum::<usize>();
+                }
+
                 self.catch_up.bookmarks.insert(first_index, start);
                 self.catch_up.bookmarks.insert(state.next, end);
                 self.raft.send_evicted(follower, entries);

@@ -112,7 +112,7 @@ impl<T> Member<T> {
     }
 
     /// Returns the size that a database snapshot would have, in bytes.
-    fn db_bytes(&self) -> u64 {
+    pub(super) fn db_bytes(&self) -> u64 {
         let status = self.apply.status();
         status.size.max(status.size_in_use).unsigned_abs()
     }

@@ -20,11 +20,16 @@ use store::{Prefetch, PreparedValues, validate};
 /// Size limit, in bytes, below which a forwarded proposal that publishes a member's name and client
 /// URLs is accepted even when the WAL is reported full.
 const ATTRIBUTES_MAX: usize = 64 << 10;
+/// A few of the leader's messages, so that one can be read while another is checked.
+const APPEND_CREDIT_BYTES: u64 = 4 << 20;
 
 /// A raft message from a peer, with the result of checking that its entries can be applied.
 #[derive(Debug)]
 pub struct PeerMessage {
     pub(crate) message: Message,
+    /// The bytes that count against [`Member::append_credit`], and whether they were within it.
+    pub append_bytes: u64,
+    pub is_invited: bool,
     invalid: Option<Box<store::InvalidEntry>>,
     prefetches: Vec<Prefetch>,
     /// For each entry with large values: the number of entries that follow it, its data, and the
@@ -36,8 +41,14 @@ impl PeerMessage {
     /// Checks the entries that `message` would add to a log. Do not call this on the consensus
     /// thread, because it decodes them.
     pub fn new(message: Message) -> PeerMessage {
-        let mut peer =
-            PeerMessage { message, invalid: None, prefetches: Vec::new(), prepared: Vec::new() };
+        let mut peer = PeerMessage {
+            message,
+            append_bytes: 0,
+            is_invited: false,
+            invalid: None,
+            prefetches: Vec::new(),
+            prepared: Vec::new(),
+        };
         if !matches!(peer.message.kind, MessageType::MsgProp | MessageType::MsgApp) {
             return peer;
         }
@@ -84,6 +95,13 @@ fn adds_no_data(entry: &Entry) -> bool {
 }
 
 impl<T> Member<T> {
+    /// Returns how many bytes of appends the transport may read beyond those that this member has
+    /// handled. A leader waits while they are not read, but after a dropped one it sends its whole
+    /// window again.
+    pub fn append_credit(&self) -> u64 {
+        if self.backpressure.drops_appends() { 0 } else { APPEND_CREDIT_BYTES }
+    }
+
     /// Takes the raft messages to send to peers, in order. The transport omits acknowledgments that
     /// a later one supersedes.
     pub(crate) fn take_messages(&mut self) -> Vec<Message> {
@@ -305,7 +323,11 @@ impl<T> Member<T> {
 
     /// Checks a forwarded proposal with `bytes` of entry data against the disk and memory limits.
     fn check_capacity(&mut self, proposal: &Message, bytes: usize) -> Result<(), api::Error> {
-        if !self.has_space_for(bytes as u64) && !proposal.entries.iter().all(adds_no_data) {
+        let adds_data = || !proposal.entries.iter().all(adds_no_data);
+        if self.is_space_uncertain() && !self.backend_fits(bytes as u64) && adds_data() {
+            return Err(api::Error::RequestTooManyRequests);
+        }
+        if !self.has_space_for(bytes as u64) && adds_data() {
             return Err(api::Error::NoSpace);
         }
         if self.uncommitted_share() > self.config.max_unwritten_bytes {

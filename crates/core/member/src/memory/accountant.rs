@@ -1,16 +1,18 @@
 //! Decides which client connection gets memory, which waits, and which is closed.
 //!
 //! ```text
-//! │ the process's own memory │ capacity │ margin │ margin │
-//!                                       ▲        ▲        ▲
-//!                        requests wait ─┘        │        └─ the end of the reserve for small
-//!                        data that has arrived is refused    requests, such as keepalives
+//! │ the process's own memory │ capacity │ margin │ loan │ margin │
+//!                                       ▲        ▲      ▲        ▲
+//!                        requests wait ─┘        │      │        └─ the end of the reserve for
+//!            data that has arrived is refused ───┘      │           small requests
+//!                               new streams are refused ┘
 //! ```
 //!
 //! There is one rule for fairness: the client that holds least goes first, and the one that holds
 //! most yields. Hosts are compared before connections, so more connections gain a host nothing.
 
 use super::queue::{Candidate, Front, Queue, Ticket, size_class};
+use api::Error;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
@@ -29,6 +31,20 @@ const REFUSE_REVIEWS: u32 = 10;
 /// Maximum number of size classes that a request gains by being at the front, one for each review.
 /// Requests of an eighth of its size still overtake it, but not a stream of slightly smaller ones.
 const AGING_MAX: u32 = 2;
+/// Maximum loan, in margins. With both margins, it takes over half of the process's reserve.
+const LOAN_MARGINS: usize = 4;
+/// Number of margins by which an idle process may be larger than expected.
+const IDLE_MARGINS: usize = 4;
+
+const BUSY: Error = Error::RequestTooManyRequests;
+/// The error for a request that an idle process would refuse too, so that a retry cannot help.
+pub const TOO_LARGE: Error = Error::Coded(
+    api::Code::ResourceExhausted,
+    std::borrow::Cow::Borrowed(
+        "etcdserver: the request needs more memory than the server has; split it into smaller \
+         requests, or raise --memory-limit",
+    ),
+);
 
 /// A client connection.
 pub trait Connection: Clone {
@@ -54,6 +70,8 @@ pub enum Purpose {
     /// Like `Transit`, for data that several connections share. Another claim pays for it, so this
     /// one only shows who keeps it alive.
     Shared,
+    /// A request whose call has ended, but which the server must still finish or clean up.
+    Abandoned,
 }
 
 /// An amount of memory that a connection holds.
@@ -69,7 +87,7 @@ pub enum Decision<C, W> {
     /// The request may run, and its connection now holds the claim.
     Start(W, C, Claim),
     /// The request must fail.
-    Refuse(W),
+    Refuse(W, Error),
     /// The connection must close, and release its claims.
     Close(C),
 }
@@ -81,6 +99,7 @@ struct Balance {
     work: usize,
     transit: usize,
     shared: usize,
+    abandoned: usize,
 }
 
 impl Balance {
@@ -90,11 +109,12 @@ impl Balance {
             Purpose::Work => &mut self.work,
             Purpose::Transit => &mut self.transit,
             Purpose::Shared => &mut self.shared,
+            Purpose::Abandoned => &mut self.abandoned,
         }
     }
 
     fn used(self) -> usize {
-        self.state + self.in_flight()
+        self.state + self.in_flight() + self.abandoned
     }
 
     fn in_flight(self) -> usize {
@@ -183,7 +203,7 @@ impl<C: Connection, W> Accountant<C, W> {
         // Running requests may have allocated any part of their claims. With 50 MiB resident
         // and 30 claimed for work, 20 to 50 are our own, and the last value is the best guess.
         let at_least = resident.saturating_sub(self.total.used());
-        let at_most = resident.saturating_sub(self.total.used() - self.total.work);
+        let at_most = resident.saturating_sub(self.total.closable());
         self.own = self.own.clamp(at_least, at_most).max(fixed);
 
         // Clients must always be able to read, delete and compact.
@@ -201,11 +221,6 @@ impl<C: Connection, W> Accountant<C, W> {
         self.total.used()
     }
 
-    /// Returns the size of the largest request that is worth [queuing](Accountant::enqueue).
-    pub fn idle_capacity(&self) -> usize {
-        self.idle_capacity
-    }
-
     /// Returns whether clients need more memory than there is, so that caches should shrink.
     pub fn is_short(&self) -> bool {
         self.used() > self.capacity || self.front().is_some()
@@ -214,6 +229,24 @@ impl<C: Connection, W> Accountant<C, W> {
     /// Returns whether small connections have used up the reserve, so that some are being closed.
     pub fn is_overdrawn(&self) -> bool {
         self.used() > self.reserve_end()
+    }
+
+    /// Returns whether each new call must ask [`Accountant::admits_call`].
+    pub fn has_many_abandoned(&self) -> bool {
+        self.total.abandoned > self.margin()
+    }
+
+    /// Returns whether `connection` may start another call, which it could abandon too. It must
+    /// leave as much free as it has abandoned, because closing it would free none of that.
+    pub fn admits_call(&self, connection: &C) -> bool {
+        match self.balance_of(connection).abandoned {
+            // A host that reconnects for each call must leave the reserve to the others.
+            ..=SMALL_BYTES if self.host_balance_of(connection).abandoned > self.margin() => {
+                self.used() <= self.capacity
+            }
+            ..=SMALL_BYTES => self.used() <= self.stream_limit() + self.margin(),
+            abandoned => self.used() + abandoned <= self.capacity,
+        }
     }
 
     /// Returns the decisions since the last call. Any method that changes the state can make some.
@@ -228,26 +261,33 @@ impl<C: Connection, W> Accountant<C, W> {
     }
 
     /// Replaces the claim `old` with `new`, for data that cannot wait because it has arrived.
-    /// Returns `false`, and keeps `old`, if it does not fit and no larger holder can yield.
-    pub fn try_hold(&mut self, connection: &C, old: Claim, new: Claim) -> bool {
+    ///
+    /// # Errors
+    /// It does not fit, and no larger holder can yield. The connection keeps `old`.
+    pub fn try_hold(&mut self, connection: &C, old: Claim, new: Claim) -> Result<(), Error> {
         let growth = new.bytes.saturating_sub(old.bytes);
-        let limit = self.admitted + self.margin();
+        let limit = match new.purpose {
+            Purpose::State => self.stream_limit(),
+            _ => self.admitted + self.margin(),
+        };
 
         if growth > 0 && self.used() + growth > limit {
             let is_small = self.balance_of(connection).used() + growth <= SMALL_BYTES;
             if is_small {
                 self.restore_reserve();
+            } else if self.is_idle_without(old.bytes) || new.bytes > self.idle_capacity {
+                return Err(TOO_LARGE);
             } else {
                 let has_made_space = self.displace(connection, growth, limit);
                 // The reserve bridges the time until the closed connections are gone.
                 if !has_made_space || self.used() + growth > limit + self.margin() {
-                    return false;
+                    return Err(BUSY);
                 }
             }
         }
 
         self.record(connection, old, new);
-        true
+        Ok(())
     }
 
     /// Claims `bytes` of [`Purpose::Work`] for a request, if it need not wait.
@@ -264,6 +304,10 @@ impl<C: Connection, W> Accountant<C, W> {
     pub fn enqueue(&mut self, connection: &C, bytes: usize, request: W) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket { size_class: size_class(bytes), number: self.last_ticket };
+        if bytes > self.idle_capacity {
+            self.decisions.push(Decision::Refuse(request, TOO_LARGE));
+            return ticket;
+        }
 
         let waiter = Waiter { request, bytes, reviews: 0, reviews_at_front: 0 };
         self.account(connection).queue.insert(ticket, waiter);
@@ -322,6 +366,9 @@ impl<C: Connection, W> Accountant<C, W> {
         self.requeue(&connection);
 
         if reviews >= DISPLACE_REVIEWS {
+            if self.is_idle_without(0) && self.accounts[&front.account_id].queue.len() == 1 {
+                return self.refuse(front.account_id, front.ticket, TOO_LARGE);
+            }
             self.displace(&connection, front.bytes, self.capacity);
         }
         if failpoint::mutant!("stuckQueueKept") {
@@ -338,10 +385,20 @@ impl<C: Connection, W> Accountant<C, W> {
             let queue = self.accounts[&id].queue.iter();
             let overdue = queue.filter(|(_, waiter)| waiter.reviews >= REFUSE_REVIEWS);
             for ticket in Vec::from_iter(overdue.map(|(ticket, _)| *ticket)) {
-                let refused = self.dequeue(id, ticket);
-                self.decisions.extend(refused.map(Decision::Refuse));
+                self.refuse(id, ticket, BUSY);
             }
         }
+    }
+
+    fn refuse(&mut self, account_id: u32, ticket: Ticket, error: Error) {
+        let refused = self.dequeue(account_id, ticket);
+        self.decisions.extend(refused.map(|request| Decision::Refuse(request, error)));
+    }
+
+    /// Returns whether the process is about as small as it gets, apart from a claim of `bytes`.
+    fn is_idle_without(&self, bytes: usize) -> bool {
+        let has_shrunk = self.capacity + IDLE_MARGINS * self.margin() >= self.idle_capacity;
+        has_shrunk && self.used() - bytes <= self.margin()
     }
 
     /// Returns the bytes in flight of a connection that has most of them, if memory is short. A
@@ -359,12 +416,19 @@ impl<C: Connection, W> Accountant<C, W> {
         self.idle_capacity / 32
     }
 
+    /// Returns the limit for new streams and other state. They borrow against the reads in flight,
+    /// which end without them. No large request starts meanwhile, so the loan is repaid.
+    fn stream_limit(&self) -> usize {
+        let loan = self.total.in_flight().min(LOAN_MARGINS * self.margin());
+        self.admitted + self.margin() + loan
+    }
+
     /// Returns whether there is memory for `bytes` more, for a connection with `in_flight` bytes.
     fn fits(&self, in_flight: usize, bytes: usize) -> bool {
         let used = self.used() + bytes;
 
         if in_flight + bytes <= SMALL_BYTES {
-            used <= self.admitted + 2 * self.margin()
+            used <= self.stream_limit() + self.margin()
         } else if bytes <= SMALL_BYTES {
             used <= self.capacity
         } else {
@@ -442,9 +506,10 @@ impl<C: Connection, W> Accountant<C, W> {
         are_enough
     }
 
-    /// Leaves out running requests, because closing every connection would not free their memory.
+    /// Rises with the claims that closing every connection would not free.
     fn reserve_end(&self) -> usize {
-        self.admitted + 2 * self.margin() + self.total.work
+        let unclosable = self.used() - self.total.closable();
+        self.stream_limit() + self.margin() + unclosable.saturating_sub(self.admitted)
     }
 
     /// Closes the largest holders if small connections have used up the reserve.
@@ -594,126 +659,4 @@ impl<C: Connection, W> Account<C, W> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Connection 0 has been busy, and the others have only completed a handshake.
-    impl Connection for u32 {
-        fn id(&self) -> u32 {
-            *self
-        }
-
-        fn host(&self) -> u128 {
-            0
-        }
-
-        fn transferred(&self) -> u64 {
-            if *self == 0 { 1 << 20 } else { 3000 }
-        }
-    }
-
-    #[test]
-    fn idle_connections_are_closed_oldest_first() {
-        let mut accountant = Accountant::<u32, ()>::default();
-        accountant.measure(1 << 20, 0, 0);
-
-        let claim = Claim { purpose: Purpose::State, bytes: 16 << 10 };
-        for connection in 0..70 {
-            assert!(accountant.try_hold(&connection, Claim::default(), claim));
-        }
-
-        let decisions = accountant.take_decisions();
-        assert!(matches!(decisions[..], [Decision::Close(1), Decision::Close(2)]), "{decisions:?}");
-    }
-
-    #[test]
-    fn change_of_a_claim_visits_no_other_waiter() {
-        const MIB: usize = 1 << 20;
-
-        #[derive(Clone)]
-        struct Counted<'a>(u32, &'a std::cell::Cell<usize>);
-
-        impl Connection for Counted<'_> {
-            fn id(&self) -> u32 {
-                self.1.update(|calls| calls + 1);
-                self.0
-            }
-
-            fn host(&self) -> u128 {
-                u128::from(self.0 % 3)
-            }
-
-            fn transferred(&self) -> u64 {
-                1
-            }
-        }
-
-        let calls = std::cell::Cell::new(0);
-        let mut accountant = Accountant::default();
-        accountant.measure(10 * MIB, 0, 0);
-        for id in 0..6000 {
-            accountant.enqueue(&Counted(id, &calls), MIB, id);
-        }
-
-        let mut running = std::collections::VecDeque::from(accountant.take_decisions());
-        let mut started = BTreeSet::new();
-        while let Some(Decision::Start(id, connection, claim)) = running.pop_front() {
-            started.insert(id);
-            accountant.record(&connection, claim, Claim::default());
-            running.extend(accountant.take_decisions());
-        }
-
-        assert_eq!(started.len(), 6000);
-        assert!(calls.get() < 6000 * 50, "{calls:?}");
-    }
-
-    #[test]
-    fn large_request_starts_although_its_host_keeps_sending_small_ones() {
-        const MIB: usize = 1 << 20;
-        const LARGE: u32 = 100;
-        let mut accountant = Accountant::<u32, ()>::default();
-        accountant.measure(128 * MIB, 0, 0);
-        for connection in 0..70 {
-            accountant.enqueue(&connection, MIB, ());
-        }
-        accountant.enqueue(&LARGE, 64 * MIB, ());
-        accountant.review();
-        accountant.review();
-
-        let mut running = std::collections::VecDeque::from(accountant.take_decisions());
-        for _ in 0..500 {
-            let Some(Decision::Start((), connection, claim)) = running.pop_front() else { break };
-            if connection == LARGE {
-                return;
-            }
-
-            accountant.record(&connection, claim, Claim::default());
-            accountant.enqueue(&connection, MIB, ());
-            running.extend(accountant.take_decisions());
-        }
-        panic!("the large request has not started");
-    }
-
-    #[test]
-    fn admitted_request_outlasts_a_loss_of_capacity_and_leaves_the_margin_free() {
-        const MIB: usize = 1 << 20;
-        let mut accountant = Accountant::<u32, ()>::default();
-        accountant.measure(96 * MIB, 8 * MIB, 8 * MIB);
-        let work = accountant.try_start(&0, 80 * MIB).unwrap();
-
-        // The allocator has yet to return the first copy of the response.
-        let response = Claim { purpose: Purpose::Transit, bytes: 40 * MIB };
-        assert!(accountant.try_hold(&0, work, response));
-        accountant.measure(96 * MIB, 110 * MIB, 8 * MIB);
-
-        let put = Claim { purpose: Purpose::State, bytes: MIB };
-        assert!(accountant.try_hold(&1, Claim::default(), put));
-        assert!(accountant.try_start(&2, MIB).is_none());
-        assert!(accountant.take_decisions().is_empty());
-
-        // The lower capacity applies once the response has been read.
-        accountant.record(&0, response, Claim::default());
-        accountant.measure(96 * MIB, 110 * MIB, 8 * MIB);
-        assert!(!accountant.try_hold(&1, put, Claim { bytes: 30 * MIB, ..put }));
-    }
-}
+mod tests;

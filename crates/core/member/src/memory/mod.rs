@@ -8,6 +8,6 @@ pub mod cost;
 mod plan;
 mod queue;
 
-pub use accountant::{Accountant, Claim, Connection, Decision, Purpose, REVIEW_MS};
+pub use accountant::{Accountant, Claim, Connection, Decision, Purpose, REVIEW_MS, TOO_LARGE};
 pub use plan::MemoryPlan;
 pub use queue::Ticket;

@@ -74,10 +74,16 @@ impl MemoryPlan {
         (self.queue() / 4).min(32 * MIB)
     }
 
-    /// Returns the number of requests that may wait in one queue. An open call reserves more than
-    /// 8 KiB, so this only stops floods of canceled calls.
+    /// Returns the number of requests that may wait for the core thread. An open call reserves more
+    /// than 8 KiB, so this stops only those without a reservation, such as a peer's.
     pub fn queued_requests(self) -> usize {
         self.limit / (8 << 10)
+    }
+
+    /// Returns the number of client sockets whose receive buffers may grow at the same time. Each
+    /// grows to a few MiB.
+    pub fn growing_sockets(self) -> usize {
+        self.limit / (32 * MIB)
     }
 
     /// Returns the bounds on what one request may use.
@@ -101,7 +107,6 @@ impl Config {
     pub fn fit_memory(&mut self, plan: MemoryPlan) {
         self.flush_bytes = plan.flush();
         self.max_unwritten_bytes = plan.unwritten();
-        self.tuning.max_forwards = plan.queued_requests();
         self.tuning.max_index_bytes = plan.index();
         self.tuning.max_log_bytes = plan.unwritten() / 2;
         self.tuning.snapshot_bytes = (2 * plan.unwritten()).min(256 * MIB) as u64;

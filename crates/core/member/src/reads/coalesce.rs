@@ -24,33 +24,24 @@ pub fn is_list(request: &RangeRequest) -> bool {
 pub struct RangeCoalescer<A> {
     #[allow(clippy::disallowed_types, reason = "never iterated, and requests have no ordering")]
     by_request: std::collections::HashMap<RangeRequest, Vec<A>>,
-    waiters: usize,
-    max_waiters: usize,
     /// The request and state of the read that started last. Set only by `listJoinsRunningRead`, a
     /// bug that mutation tests inject on purpose.
     running: Option<(RangeRequest, Weak<Applied>)>,
 }
 
-impl<A> RangeCoalescer<A> {
-    /// Creates a coalescer that holds at most `max_waiters` waiters over all requests.
-    pub fn new(max_waiters: usize) -> RangeCoalescer<A> {
-        RangeCoalescer { by_request: Default::default(), waiters: 0, max_waiters, running: None }
+impl<A> Default for RangeCoalescer<A> {
+    fn default() -> RangeCoalescer<A> {
+        RangeCoalescer { by_request: Default::default(), running: None }
     }
+}
 
+impl<A> RangeCoalescer<A> {
     /// Adds a waiter. Returns the request if this is its first waiter, in which case the caller
     /// must queue it.
-    ///
-    /// # Errors
-    /// Returns the waiter if too many are already waiting.
-    pub fn join(&mut self, request: RangeRequest, waiter: A) -> Result<Option<RangeRequest>, A> {
-        if self.waiters >= self.max_waiters {
-            return Err(waiter);
-        }
-
-        self.waiters += 1;
+    pub fn join(&mut self, request: RangeRequest, waiter: A) -> Option<RangeRequest> {
         let waiters = self.by_request.entry(request.clone()).or_default();
         waiters.push(waiter);
-        Ok((waiters.len() == 1).then_some(request))
+        (waiters.len() == 1).then_some(request)
     }
 
     /// Starts the read for a queued request, and returns its waiters and the state to read.
@@ -75,11 +66,7 @@ impl<A> RangeCoalescer<A> {
 
     /// Removes and returns all waiters for `request`, in arrival order.
     pub fn take(&mut self, request: &RangeRequest) -> Vec<A> {
-        let waiters = self.by_request.remove(request).unwrap_or_default();
-        self.waiters -= waiters.len();
-        assert!(self.waiters >= self.by_request.len(), "each queued request has a waiter");
-
-        waiters
+        self.by_request.remove(request).unwrap_or_default()
     }
 }
 
@@ -119,29 +106,17 @@ mod tests {
 
     #[test]
     fn identical_requests_coalesce_until_taken() {
-        let mut coalescer = RangeCoalescer::new(10);
-        assert_eq!(coalescer.join(list(0), 'a'), Ok(Some(list(0))));
-        assert_eq!(coalescer.join(list(5), 'b'), Ok(Some(list(5))));
-        assert_eq!(coalescer.join(list(0), 'c'), Ok(None));
+        let mut coalescer = RangeCoalescer::default();
+        assert_eq!(coalescer.join(list(0), 'a'), Some(list(0)));
+        assert_eq!(coalescer.join(list(5), 'b'), Some(list(5)));
+        assert_eq!(coalescer.join(list(0), 'c'), None);
 
         assert_eq!(coalescer.take(&list(0)), ['a', 'c']);
         assert_eq!(
             coalescer.join(list(0), 'd'),
-            Ok(Some(list(0))),
+            Some(list(0)),
             "a later request needs a new read to see newer writes"
         );
         assert_eq!((coalescer.take(&list(5)), coalescer.take(&list(0))), (vec!['b'], vec!['d']));
-    }
-
-    #[test]
-    fn coalesced_requests_count_against_limit() {
-        let mut coalescer = RangeCoalescer::new(2);
-        assert_eq!(
-            ['a', 'b', 'c'].map(|waiter| coalescer.join(list(0), waiter).map(drop)),
-            [Ok(()), Ok(()), Err('c')]
-        );
-
-        coalescer.take(&list(0));
-        assert!(coalescer.join(list(0), 'c').is_ok());
     }
 }

@@ -38,6 +38,8 @@ use store::{Applied, Change};
 /// How long clients have to read their events while memory is short, in milliseconds. A full outbox
 /// takes a tenth of that at 1 Gbit/s.
 pub const PAUSE_MAX_MS: u64 = 1000;
+/// What Go etcd can hold for a stream: 128 responses, each of the largest request.
+const HELD_BYTES_MAX: usize = 192 << 20;
 
 /// Returns whether a linearizable read must complete before `request` goes to the [`WatchService`].
 ///
@@ -151,8 +153,8 @@ pub enum Input<P> {
     /// The bytes of unread events that all streams may hold, or `None` unless memory is short.
     /// Repeat this input regularly. With a limit, it visits every stream.
     BacklogLimit(Option<usize>),
-    /// The bytes of new events that one stream may hold; see [`Hub::set_live_outbox_bytes`].
-    OutboxLimit(usize),
+    /// The bytes of memory that are free. See [`Hub::set_hold_limit`].
+    FreeMemory(usize),
     /// Sends the progress notifications that are due.
     Tick,
 }
@@ -236,7 +238,7 @@ impl<P> WatchService<P> {
                 self.hub.handle(update.into_hub_input(), &mut out.hub);
             }
             Input::BacklogLimit(limit) => self.limit_backlog(now_ms, limit, out),
-            Input::OutboxLimit(bytes) => self.hub.set_live_outbox_bytes(bytes),
+            Input::FreeMemory(bytes) => self.hub.set_hold_limit(bytes.min(HELD_BYTES_MAX)),
             Input::History(result) => self.hub.handle(HubInput::HistoryRead(result), &mut out.hub),
             Input::Credit { stream, n } => {
                 self.hub.handle(HubInput::Credit { stream, n }, &mut out.hub)

@@ -16,9 +16,9 @@
 //! the size of a batch. A flood of writes then waits here, where reads and keepalives can pass it.
 //!
 //! The leader does not know how fast its followers' backends are. A follower that reaches its
-//! memory limit for unflushed changes drops appends, which raft allows. The cluster continues
-//! without it, or at its speed if the quorum needs it. A Go etcd follower blocks its raft loop
-//! instead (`raft.go`, `applyc`).
+//! memory limit for unflushed changes stops reading appends, and drops them if that lasts. The
+//! cluster continues without it, or at its speed if the quorum needs it. A Go etcd follower blocks
+//! its raft loop instead (`raft.go`, `applyc`).
 
 use crate::fair::{FairQueue, Flow};
 use crate::{Call, Tuning};

@@ -74,8 +74,8 @@ impl<T> Forwarder<T> {
     }
 
     /// Emits an `Output::Forward` for each waiting request that can be sent to `leader` now.
-    /// `leader` is 0 if no leader is known. Requests beyond `capacity` fail.
-    pub fn poll(&mut self, now_ms: u64, leader: MemberId, capacity: usize, out: &mut Vec<Output<T>>)
+    /// `leader` is 0 if no leader is known.
+    pub fn poll(&mut self, now_ms: u64, leader: MemberId, out: &mut Vec<Output<T>>)
     where
         T: Responder,
     {
@@ -94,15 +94,12 @@ impl<T> Forwarder<T> {
         // Queue or reject the new requests.
         for forward in self.new.drain(..) {
             // Never forward a forwarded request, because two members could pass it back and forth.
-            let error = if forward.responder.is_forwarded() {
-                api::Error::NotLeader
-            } else if self.ready.len() + self.backoff.len() + self.inflight.len() >= capacity {
-                api::Error::RequestTooManyRequests
+            if forward.responder.is_forwarded() {
+                let result = Err(api::Error::NotLeader);
+                out.push(Output::Reply { responder: forward.responder, result });
             } else {
                 self.ready.push_back(forward);
-                continue;
-            };
-            out.push(Output::Reply { responder: forward.responder, result: Err(error) });
+            }
         }
 
         // Start an attempt for each request. The runtime batches them, or opens connections.

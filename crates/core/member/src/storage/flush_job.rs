@@ -281,7 +281,7 @@ impl Commit {
         let has_swept = swept.is_some();
         let compacted = swept.and_then(store::SweepResult::finished);
 
-        store.finish_flush(self.changes)?;
+        store.finish_flush(self.changes);
         Ok(CommitOutcome::Written { has_swept, compacted })
     }
 }

@@ -142,7 +142,7 @@ impl Store {
     ///
     /// # Panics
     /// Panics if `flush` is not the one in progress, or an entry is partially applied.
-    pub fn finish_flush(&mut self, flush: Flush) -> Result<(), Error> {
+    pub fn finish_flush(&mut self, flush: Flush) {
         assert_eq!(flush.point.position, self.frozen_index.0, "only the running flush can finish");
         assert!(
             !self.has_partial_apply(),
@@ -158,7 +158,6 @@ impl Store {
         self.state.flushed = flush.point;
         self.records = flush.records;
         self.refresh_view();
-        Ok(())
     }
 }
 
@@ -340,7 +339,7 @@ mod tests {
             store.state.index = LogIndex(5);
             store.state.revision = Revision(5);
             let flush = store.freeze().unwrap();
-            store.finish_flush(flush).unwrap();
+            store.finish_flush(flush);
 
             store.state.index = LogIndex(6);
             corrupt(&mut store);

@@ -353,7 +353,7 @@ mod tests {
         store.compact_index(100);
         let mut flush = store.freeze().unwrap();
         flush.run(&|_| ()).unwrap();
-        store.finish_flush(flush).unwrap();
+        store.finish_flush(flush);
         store
     }
 

@@ -45,6 +45,11 @@ impl Applied {
         keys + history + leases + checksums as usize
     }
 
+    /// Returns the number of stored revisions of all keys.
+    pub fn record_count(&self) -> usize {
+        self.memory_counts.records
+    }
+
     /// Empties the page cache, to free memory for requests.
     pub fn clear_cache(&self) {
         self.backend.view.clear_cache();

@@ -3,7 +3,7 @@
 use super::burst::{Burst, Events};
 use super::catch_up::{HistoryJob, HistoryResult};
 use super::index::Index;
-use super::stream::{Stream, StreamId, WatchFilter, Watcher, WatcherId};
+use super::stream::{Held, Stream, StreamId, WatchFilter, Watcher, WatcherId};
 use super::unsynced::Unsynced;
 use crate::state::Change;
 use api::pb::etcdserverpb as pb;
@@ -180,8 +180,10 @@ pub struct Hub {
     timers: BTreeSet<(u64, StreamId)>,
     /// The streams that [need every tick](Stream::needs_ticks). The others cost a tick nothing.
     ticking: BTreeSet<StreamId>,
-    /// See [`Hub::set_live_outbox_bytes`].
-    live_outbox_bytes: usize,
+    /// See [`Hub::set_hold_limit`].
+    hold_limit: usize,
+    /// The streams that may have held events.
+    holding: BTreeSet<StreamId>,
     /// See [`Hub::set_rewound`].
     is_rewound: bool,
     reading: bool,
@@ -209,7 +211,8 @@ impl Hub {
             unsynced: Unsynced::default(),
             timers: BTreeSet::new(),
             ticking: BTreeSet::new(),
-            live_outbox_bytes: super::OUTBOX_BYTES,
+            hold_limit: 0,
+            holding: BTreeSet::new(),
             is_rewound: false,
             reading: false,
             has_follow_ups: false,
@@ -219,10 +222,16 @@ impl Hub {
         }
     }
 
-    /// Lets new events fill an outbox to `bytes`, if that is above its usual capacity. A client
-    /// that pauses then stays synced for longer, so that a compaction does not cancel its watchers.
-    pub fn set_live_outbox_bytes(&mut self, bytes: usize) {
-        self.live_outbox_bytes = bytes.max(super::OUTBOX_BYTES);
+    /// Lets each stream hold `bytes` of new events beyond its outbox. A client that pauses then
+    /// stays synced for longer, so that a compaction does not cancel its watchers. With 0, all held
+    /// events are dropped, and their watchers read them from history.
+    pub fn set_hold_limit(&mut self, bytes: usize) {
+        self.hold_limit = bytes;
+        if bytes == 0 {
+            for stream in std::mem::take(&mut self.holding) {
+                self.drop_held(stream);
+            }
+        }
     }
 
     /// While `is_rewound`, cancels each new watcher that starts beyond the next revision, as if the
@@ -236,9 +245,9 @@ impl Hub {
         self.revision
     }
 
-    /// Returns whether any watcher is unsynced and may therefore be waiting for outbox capacity.
-    pub fn has_unsynced(&self) -> bool {
-        self.unsynced.len() > 0
+    /// Returns whether any watcher may be waiting for outbox capacity.
+    pub fn is_behind(&self) -> bool {
+        self.unsynced.len() > 0 || !self.holding.is_empty()
     }
 
     /// Returns whether a stream has just requested progress. Ticks then respond to it or notify it
@@ -326,6 +335,7 @@ impl Hub {
                 if let Some(state) = self.streams.get_mut(&stream) {
                     state.dequeue(n);
                     self.unsynced.set_has_capacity(stream, state.has_capacity());
+                    self.send_held(stream, out);
                 }
             }
             Input::Tick { now_ms } => {
@@ -435,11 +445,8 @@ impl Hub {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
 
-        // Watch ID 0 asks the hub to choose one, and start revision 0 means the next revision.
+        // Watch ID 0 asks the hub to choose one.
         let id = if r.watch_id == 0 { state.allocate_id() } else { r.watch_id };
-        let start = Revision(r.start_revision);
-        let is_synced = r.start_revision == 0 || start > self.revision;
-        let next = if r.start_revision == 0 { self.revision + 1 } else { start };
 
         self.index.insert(&key, &end, (stream, id));
         if r.prev_kv {
@@ -447,17 +454,18 @@ impl Hub {
         }
 
         self.watchers += 1;
-        state.watchers.insert(id, Watcher::new(r, key, end, next, is_synced));
-        if !is_synced {
-            self.unsynced.insert((next, (stream, id)));
+        let watcher = Watcher::new(r, key, end, self.revision);
+        if !watcher.synced {
+            self.unsynced.insert((watcher.next, (stream, id)));
         }
+        state.watchers.insert(id, watcher);
 
         let header = Some(self.header(self.revision));
         let response =
             pb::WatchResponse { header, watch_id: id, created: true, ..Default::default() };
         self.send(stream, response, out);
 
-        if self.is_rewound && start > self.revision + 1 {
+        if self.is_rewound && Revision(r.start_revision) > self.revision + 1 {
             self.cancel_compacted((stream, id), self.revision, out);
         }
         Ok(())
@@ -509,6 +517,7 @@ impl Hub {
         if let Some(state) = self.streams.remove(&stream) {
             self.timers.remove(&(state.interval_end_ms(), stream));
             self.ticking.remove(&stream);
+            self.holding.remove(&stream);
         }
         self.unsynced.set_has_capacity(stream, true);
 
@@ -639,7 +648,8 @@ impl Hub {
         let mut burst: Option<Burst> = None;
         let mut fragmented = Vec::new();
         for watcher_hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
-            let has_capacity = state.has_capacity_within(self.live_outbox_bytes);
+            let is_full = !state.has_capacity();
+            let has_capacity = !is_full || state.can_hold(self.hold_limit);
             let Some(Delivery { id, events, fragment }) = prepare_delivery(
                 state,
                 has_capacity,
@@ -651,6 +661,11 @@ impl Hub {
                 continue;
             };
 
+            if is_full {
+                state.hold(change.revision, events, id);
+                self.holding.insert(stream);
+                continue;
+            }
             if fragment {
                 state.reserved += 1;
                 fragmented.push((id, events.clone()));
@@ -727,6 +742,50 @@ impl Hub {
             let held_bytes = if part.fragment { 0 } else { data_bytes };
             let bytes = size_of_val(part.events.as_slice()) + held_bytes;
             self.send_counted(stream, part, bytes, out);
+        }
+    }
+
+    /// Moves held events to the outbox of `stream` while it has capacity.
+    fn send_held(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
+        while let Some(state) = self.streams.get_mut(&stream).filter(|state| state.has_capacity()) {
+            let Some(mut held) = state.pop_held() else {
+                self.holding.remove(&stream);
+                return;
+            };
+
+            // The first watcher is charged for the keys and values, which all share.
+            let mut data_bytes = held.events.data_bytes();
+            while self.streams[&stream].has_capacity()
+                && let Some(id) = held.watch_ids.pop_front()
+            {
+                let data_bytes = std::mem::take(&mut data_bytes);
+                self.deliver_list(
+                    (stream, id),
+                    held.events.clone(),
+                    held.revision,
+                    data_bytes,
+                    out,
+                );
+            }
+            self.streams.get_mut(&stream).expect("the stream is open").return_held(held);
+        }
+    }
+
+    /// Drops the held events of `stream`, and moves their watchers back to the first of them.
+    fn drop_held(&mut self, stream: StreamId) {
+        let state = self.streams.get_mut(&stream).expect("a closed stream holds no events");
+
+        while let Some(Held { revision, watch_ids, .. }) = state.pop_held() {
+            for id in watch_ids {
+                let watcher = state.watchers.get_mut(&id).expect("the watcher exists");
+                self.unsynced.remove((watcher.next, (stream, id)));
+
+                // A history read that is running starts too late.
+                watcher.reading = false;
+                watcher.synced = false;
+                watcher.next = watcher.next.min(revision);
+                self.unsynced.insert((watcher.next, (stream, id)));
+            }
         }
     }
 
@@ -868,15 +927,11 @@ impl Hub {
         }
 
         let data_bytes = state.charge(stream, &events, read);
-        if watcher.fragment {
-            self.deliver(watcher_id, events.to_vec(), read.revision, data_bytes, out);
-        } else {
-            self.deliver_list(watcher_id, events, read.revision, data_bytes, out);
-        }
+        self.deliver_list(watcher_id, events, read.revision, data_bytes, out);
     }
 
-    /// Like [`Hub::deliver`], but shares the event list between watchers, because thousands may
-    /// reconnect at once and request the same events.
+    /// Like [`Hub::deliver`], but shares the event list between watchers that need no fragments,
+    /// because thousands may reconnect at once and request the same events.
     fn deliver_list(
         &mut self,
         (stream, id): WatcherId,
@@ -886,12 +941,14 @@ impl Hub {
         out: &mut Vec<Effect>,
     ) {
         let header = self.header(revision);
-        self.events += events.len() as u64;
-
         let Some(state) = self.streams.get_mut(&stream) else { return };
-        if let Some(watcher) = state.watchers.get_mut(&id) {
-            watcher.active = true;
+        let Some(watcher) = state.watchers.get_mut(&id) else { return };
+        if watcher.fragment {
+            return self.deliver((stream, id), events.to_vec(), revision, data_bytes, out);
         }
+
+        watcher.active = true;
+        self.events += events.len() as u64;
 
         match out.last_mut() {
             Some(Effect::SendBurst { stream: last, burst })

@@ -1,6 +1,6 @@
 //! Per-stream watch state: watchers, outbox accounting and the progress notification timer.
 
-use super::OUTBOX_BYTES;
+use super::{Events, OUTBOX_BYTES};
 use crate::index::Span;
 use crate::read::field_bytes;
 use crate::state::{Event, Prev};
@@ -9,6 +9,7 @@ use api::pb::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 /// Identifier of a watch stream, assigned by the runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +24,10 @@ pub(super) struct Watcher {
     pub filter: WatchFilter,
     /// The requested start revision, or 0 to watch from now on.
     pub start: Revision,
-    /// First revision that the watcher has not received.
+    /// The hub's revision when the watcher was created. Earlier [`Held`] events with its ID were
+    /// meant for another.
+    pub created: Revision,
+    /// First revision that the watcher has not received, and that is not held for it.
     pub next: Revision,
     pub synced: bool,
     /// Whether a history read for this watcher is in progress.
@@ -80,13 +84,8 @@ impl WatchFilter {
 }
 
 impl Watcher {
-    pub fn new(
-        r: &pb::WatchCreateRequest,
-        key: Bytes,
-        end: Bytes,
-        next: Revision,
-        synced: bool,
-    ) -> Watcher {
+    /// Creates a watcher of the keys from `key` to `end`, in a hub that is at `revision`.
+    pub fn new(r: &pb::WatchCreateRequest, key: Bytes, end: Bytes, revision: Revision) -> Watcher {
         use pb::watch_create_request::FilterType;
         let filter = WatchFilter {
             key,
@@ -96,11 +95,16 @@ impl Watcher {
             prev_kv: r.prev_kv,
         };
 
+        // Start revision 0 means the next revision.
+        let start = Revision(r.start_revision);
+        let next = if r.start_revision == 0 { revision + 1 } else { start };
+
         Watcher {
             filter,
-            start: Revision(r.start_revision),
+            start,
+            created: revision,
             next,
-            synced,
+            synced: next > revision,
             reading: false,
             fragment: r.fragment,
             progress: r.progress_notify,
@@ -162,6 +166,15 @@ struct OutboxSlot {
     bytes: usize,
 }
 
+/// The events of one revision that wait for room in a full outbox. Unlike those in the outbox, they
+/// can be dropped and read from history instead.
+#[derive(Debug)]
+pub(super) struct Held {
+    pub revision: Revision,
+    pub events: Arc<Events>,
+    pub watch_ids: VecDeque<i64>,
+}
+
 /// The state of one watch stream.
 #[derive(Debug, Default)]
 pub(super) struct Stream {
@@ -174,6 +187,9 @@ pub(super) struct Stream {
     /// Total memory held by the outbox, in bytes.
     pub outbox_bytes: usize,
     outbox_max: usize,
+    /// Oldest first. It is empty while the outbox has capacity.
+    held: VecDeque<Held>,
+    held_bytes: usize,
     /// Number of outbox slots reserved for responses that are about to be queued.
     pub reserved: usize,
     next_id: i64,
@@ -223,15 +239,49 @@ impl Stream {
     }
 
     pub fn has_capacity(&self) -> bool {
-        self.has_capacity_within(OUTBOX_BYTES)
-    }
-
-    /// Like [`Stream::has_capacity`], for an outbox of `bytes_max`.
-    pub fn has_capacity_within(&self, bytes_max: usize) -> bool {
         if failpoint::mutant!("outboxUnbounded") {
             return true;
         }
-        self.outbox.len() + self.reserved < self.outbox_max && self.outbox_bytes < bytes_max
+        self.outbox.len() + self.reserved < self.outbox_max && self.outbox_bytes < OUTBOX_BYTES
+    }
+
+    /// Returns whether more events may be held, if those may take `bytes_max`.
+    pub fn can_hold(&self, bytes_max: usize) -> bool {
+        let slots = self.outbox.len() + self.reserved + self.held.len();
+        slots < self.outbox_max && self.held_bytes < bytes_max
+    }
+
+    /// Holds the `events` of `revision` for the watcher `id`.
+    pub fn hold(&mut self, revision: Revision, events: &Arc<Events>, id: i64) {
+        match self.held.back_mut() {
+            Some(last) if Arc::ptr_eq(&last.events, events) => last.watch_ids.push_back(id),
+            _ => {
+                self.held.push_back(Held {
+                    revision,
+                    events: events.clone(),
+                    watch_ids: [id].into(),
+                });
+                self.held_bytes += events.bytes();
+            }
+        }
+    }
+
+    /// Removes the oldest held events, and returns them with the watchers that still exist.
+    pub fn pop_held(&mut self) -> Option<Held> {
+        let mut held = self.held.pop_front()?;
+        self.held_bytes -= held.events.bytes();
+
+        let exists = |id: &i64| self.watchers.get(id).is_some_and(|w| w.created < held.revision);
+        held.watch_ids.retain(exists);
+        Some(held)
+    }
+
+    /// Undoes [`Stream::pop_held`] for the watchers that remain in `held`.
+    pub fn return_held(&mut self, held: Held) {
+        if !held.watch_ids.is_empty() {
+            self.held_bytes += held.events.bytes();
+            self.held.push_front(held);
+        }
     }
 
     /// Accounts for a new response in the outbox. `bytes` is its memory use, excluding data shared

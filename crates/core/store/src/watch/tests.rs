@@ -19,9 +19,14 @@ struct FakeHistory {
 
 impl FakeHistory {
     fn put(&mut self, key: &str) -> Change {
+        self.put_value(key, Default::default())
+    }
+
+    fn put_value(&mut self, key: &str, value: bytes::Bytes) -> Change {
         let revision = self.changes.len() as i64 + 2;
         let kv = KeyValue {
             key: key.to_owned().into(),
+            value,
             mod_revision: revision,
             version: 1,
             ..Default::default()
@@ -851,4 +856,122 @@ fn progress_request_is_followed_by_new_revisions_for_100_ms() {
         assert_eq!(notified, if progress_notify { vec![2, 4] } else { vec![] });
         assert!(!hub.has_follow_ups());
     }
+}
+
+/// A stream whose client does not read while values of 3 MiB are written to the key `a`.
+struct Paused {
+    hub: Hub,
+    history: FakeHistory,
+    unread: Vec<Effect>,
+}
+
+impl Paused {
+    /// Creates the watchers 1 and 2, of which the second wants fragments.
+    fn new() -> Paused {
+        let mut paused =
+            Paused { hub: hub(1), history: FakeHistory::default(), unread: Vec::new() };
+        paused.hub.set_hold_limit(100 << 20);
+        paused.watch(1);
+        paused.watch(2);
+        paused.hub.handle(Input::Credit { stream: S, n: 2 }, &mut Vec::new());
+        paused
+    }
+
+    fn watch(&mut self, watch_id: i64) {
+        let create =
+            pb::WatchCreateRequest { watch_id, fragment: watch_id == 2, ..create("a", "", 0) };
+        send_request(&mut self.hub, RequestUnion::CreateRequest(create));
+    }
+
+    fn write(&mut self, values: usize) {
+        let value = bytes::Bytes::from(vec![0; 3 << 20]);
+        for _ in 0..values {
+            let change = self.history.put_value("a", value.clone());
+            let revision = change.revision;
+            let published = Input::Published { revision, term: Term(3), changes: vec![change] };
+            self.hub.handle(published, &mut self.unread);
+        }
+    }
+
+    /// Reads everything, and returns the revisions that each watcher gets.
+    fn resume(mut self) -> [Vec<i64>; 2] {
+        let mut revisions = [Vec::new(), Vec::new()];
+        while !self.unread.is_empty() {
+            for effect in std::mem::take(&mut self.unread) {
+                if let Effect::ReadHistory { job } = effect {
+                    let result = job.run(&self.history).unwrap();
+                    self.hub.handle(Input::HistoryRead(result), &mut self.unread);
+                    continue;
+                }
+                for response in responses(effect) {
+                    let kvs = response.events.iter().flat_map(|event| &event.kv);
+                    revisions[response.watch_id as usize - 1].extend(kvs.map(|kv| kv.mod_revision));
+                }
+            }
+            self.hub.handle(Input::Credit { stream: S, n: OUTBOX_MAX }, &mut self.unread);
+        }
+
+        assert!(!self.hub.is_behind());
+        revisions
+    }
+}
+
+#[test]
+fn held_events_outlast_a_compaction() {
+    let mut paused = Paused::new();
+    paused.write(10);
+    paused.history.compacted = 11;
+
+    assert_eq!(paused.resume(), [(); 2].map(|()| Vec::from_iter(2..12)));
+}
+
+#[test]
+fn events_that_were_given_back_or_not_held_come_from_history() {
+    for (limit, later_limit) in [(100 << 20, 0), (7 << 20, 7 << 20), (7 << 20, 0)] {
+        let mut paused = Paused::new();
+        paused.hub.set_hold_limit(limit);
+        paused.write(8);
+        paused.hub.set_hold_limit(later_limit);
+        paused.write(2);
+
+        assert_eq!(paused.resume(), [(); 2].map(|()| Vec::from_iter(2..12)));
+    }
+}
+
+#[test]
+fn watcher_that_reuses_an_id_gets_none_of_the_held_events() {
+    let mut paused = Paused::new();
+    paused.write(6);
+    let cancel = pb::WatchCancelRequest { watch_id: 1 };
+    send_request(&mut paused.hub, RequestUnion::CancelRequest(cancel));
+    paused.watch(1);
+    paused.write(1);
+
+    let [first, second] = paused.resume();
+    assert_eq!((first, second), (vec![2, 3, 8], Vec::from_iter(2..9)));
+}
+
+#[test]
+fn held_events_of_many_watchers_do_not_overfill_the_outbox() {
+    let mut paused = Paused::new();
+    let watchers = 3 * OUTBOX_MAX;
+    for watch_id in 3..=watchers as i64 {
+        let create = pb::WatchCreateRequest { watch_id, fragment: true, ..create("b", "", 0) };
+        send_request(&mut paused.hub, RequestUnion::CreateRequest(create));
+    }
+    paused.hub.handle(Input::Credit { stream: S, n: watchers }, &mut Vec::new());
+    paused.write(2);
+
+    let change = paused.history.put("b");
+    let published =
+        Input::Published { revision: change.revision, term: Term(3), changes: vec![change] };
+    paused.hub.handle(published, &mut Vec::new());
+
+    let batches = [(); 4].map(|()| {
+        let mut out = Vec::new();
+        paused.hub.handle(Input::Credit { stream: S, n: OUTBOX_MAX }, &mut out);
+        sent(out).iter().filter(|response| response.watch_id > 2).count()
+    });
+    assert!(batches.iter().all(|batch| *batch <= OUTBOX_MAX), "{batches:?}");
+    assert_eq!(batches.iter().sum::<usize>(), watchers - 2);
 }

@@ -160,6 +160,6 @@ fn only_watched_values_are_read_and_not_by_apply() {
 
     let mut out = Vec::new();
     hub.handle(Input::Published { revision: applied.revision(), term: Term(1), changes }, &mut out);
-    assert!(!hub.has_unsynced());
+    assert!(!hub.is_behind());
     assert_eq!(sent_events(&mut hub, &applied, out), ["put n1 6 old@2", "delete n2 7 old@3"]);
 }

@@ -76,7 +76,7 @@ fn reopen_reads_values(world: World) -> bool {
         let limit = SweepLimit { records: 1000, bytes: usize::MAX, counts_kept: false };
         let mut job = store.freeze_and_sweep(Some(limit)).unwrap();
         job.run(&|_| ()).unwrap();
-        store.finish_flush(job).unwrap();
+        store.finish_flush(job);
     }
 }
 
@@ -167,7 +167,7 @@ fn work_until_crash(world: &mut World) -> Result<(), store::Error> {
         let limit = SweepLimit { records: 25, bytes: usize::MAX, counts_kept: false };
         let mut job = world.store.freeze_and_sweep(Some(limit)).unwrap();
         job.run(&|_| ())?;
-        world.store.finish_flush(job)?;
+        world.store.finish_flush(job);
 
         if round == 5 {
             let mut job = world.store.defragment();

@@ -100,5 +100,5 @@ fn running_flush_is_not_counted_twice() {
         sizes(&world.store).0 - before.0 < 4096,
         "the size must not change before finish_flush"
     );
-    world.store.finish_flush(flush).unwrap();
+    world.store.finish_flush(flush);
 }

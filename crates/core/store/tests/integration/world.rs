@@ -108,7 +108,7 @@ impl World {
         let before = self.store.counts().compacted;
         let mut job = self.store.freeze_and_sweep(Some(limit)).unwrap();
         job.run(&|_| ()).unwrap();
-        self.store.finish_flush(job).unwrap();
+        self.store.finish_flush(job);
         self.store.counts().compacted - before
     }
 
@@ -156,6 +156,6 @@ fn open(disk: &SharedDisk, options: &Options) -> Store {
 fn flush(store: &mut Store) {
     if let Some(mut job) = store.freeze() {
         job.run(&|_| ()).unwrap();
-        store.finish_flush(job).unwrap();
+        store.finish_flush(job);
     }
 }

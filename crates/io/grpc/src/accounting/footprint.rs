@@ -27,6 +27,8 @@ const WATCHER: usize = 320;
 /// Copies of the name of a lock or election while a call joins the queue: its key and both ends of
 /// the prefix, and eight more in the encoded transaction.
 const NAME_COPIES: usize = 11;
+/// Bytes of the task that joins or leaves that queue, and of a request that is too small to count.
+const QUEUE_TASK: usize = 6 << 10;
 
 /// Returns the bytes that `message`, a request of the method named `method`, needs in addition to
 /// its encoding.
@@ -34,7 +36,7 @@ pub(crate) fn decoded_footprint(method: &str, message: &[u8]) -> usize {
     match method {
         "Txn" => scan_txn(message).unwrap_or(message.len() / ELEMENT_MIN) * TXN_ELEMENT,
         "MemberAdd" | "MemberUpdate" => message.len() / ELEMENT_MIN * 2 * size_of::<String>(),
-        "Lock" | "Campaign" | "Observe" => name_len(message) * NAME_COPIES,
+        "Lock" | "Campaign" | "Observe" => name_len(message) * NAME_COPIES + QUEUE_TASK,
         _ => 0,
     }
 }
@@ -122,7 +124,8 @@ mod tests {
         let [name, value] = [100, 5000].map(|len| vec![7; len].into());
         let campaign = api::pb::v3electionpb::CampaignRequest { name, lease: 1, value };
 
-        assert_eq!(decoded_footprint("Campaign", &campaign.encode_to_vec()), 100 * NAME_COPIES);
+        let footprint = decoded_footprint("Campaign", &campaign.encode_to_vec());
+        assert_eq!(footprint, 100 * NAME_COPIES + QUEUE_TASK);
     }
 
     #[test]

@@ -3,15 +3,17 @@
 //! HTTP/2 flow control does not bound memory: reading from a stream reopens its window, a client
 //! may open any number of streams, and a few bytes of request can ask for megabytes of response.
 
+pub use crate::accounting::call_memory::CallMemory;
 pub use member::memory::Purpose;
 
 use crate::accounting::owner::Owner;
 use crate::status::status;
 use bytes::Bytes;
-use member::memory::{Accountant, Claim, Decision, REVIEW_MS, Ticket};
+use member::memory::{Accountant, Claim, Decision, MemoryPlan, REVIEW_MS, TOO_LARGE, Ticket};
 use metrics::Limit;
 use parking_lot::Mutex;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Status;
@@ -20,15 +22,12 @@ use tonic::Status;
 /// reserve. Most calls therefore never take the accountant's lock.
 pub const EXEMPT_BYTES: usize = 4 << 10;
 
-const TOO_LARGE: api::Error = api::Error::Coded(
-    api::Code::ResourceExhausted,
-    std::borrow::Cow::Borrowed(
-        "etcdserver: the request needs more memory than the server has; split it into smaller \
-         requests, or raise --memory-limit",
-    ),
-);
+type ProcessAccountant = Accountant<Owner, oneshot::Sender<Result<Reservation, api::Error>>>;
 
-type ProcessAccountant = Accountant<Owner, oneshot::Sender<Reservation>>;
+/// [`Accountant::has_many_abandoned`], so that a call can check it without the lock.
+static HAS_MANY_ABANDONED: AtomicBool = AtomicBool::new(false);
+/// [`MemoryPlan::growing_sockets`], as of the last measurement.
+pub(crate) static GROWING_SOCKETS_MAX: AtomicUsize = AtomicUsize::new(usize::MAX);
 
 /// Calls `change` on the accountant, and carries out its decisions.
 fn with_accountant<T>(change: impl FnOnce(&mut ProcessAccountant) -> T) -> T {
@@ -37,28 +36,37 @@ fn with_accountant<T>(change: impl FnOnce(&mut ProcessAccountant) -> T) -> T {
     let mut accountant = ACCOUNTANT.lock();
     let result = change(&mut accountant);
     let decisions = accountant.take_decisions();
+    HAS_MANY_ABANDONED.store(accountant.has_many_abandoned(), Ordering::Relaxed);
     drop(accountant);
 
     for decision in decisions {
         match decision {
             Decision::Start(request, owner, claim) => {
-                _ = request.send(Reservation { owner, claim })
+                _ = request.send(Ok(Reservation { owner, claim }))
             }
-            Decision::Refuse(_dropped_request) => Limit::MemoryRefusal.report(),
+            Decision::Refuse(request, error) => _ = request.send(Err(reported(error))),
             Decision::Close(owner) => owner.evict(),
         }
     }
     result
 }
 
+/// Counts a refusal in the metrics, and returns it.
+fn reported(refusal: api::Error) -> api::Error {
+    let limit = if refusal == TOO_LARGE { Limit::RequestMemory } else { Limit::MemoryRefusal };
+    limit.report();
+    refusal
+}
+
 /// Passes the size of the process to [`Accountant::measure`], and runs a review if one is due.
 /// Returns whether memory is short. Call this at least once a second.
-pub fn measure(target: usize, resident: usize, fixed: usize) -> bool {
+pub fn measure(plan: MemoryPlan, resident: usize, fixed: usize) -> bool {
     // Several embedded members may share a process.
     static REVIEWED_AT: LazyLock<Mutex<Instant>> = LazyLock::new(|| Mutex::new(Instant::now()));
 
+    GROWING_SOCKETS_MAX.store(plan.growing_sockets(), Ordering::Relaxed);
     with_accountant(|accountant| {
-        accountant.measure(target, resident, fixed);
+        accountant.measure(plan.target(), resident, fixed);
 
         let mut reviewed_at = REVIEWED_AT.lock();
         if reviewed_at.elapsed() >= Duration::from_millis(REVIEW_MS) {
@@ -74,6 +82,13 @@ pub fn measure(target: usize, resident: usize, fixed: usize) -> bool {
 /// See [`Accountant::is_overdrawn`].
 pub(crate) fn is_overdrawn() -> bool {
     with_accountant(|accountant| accountant.is_overdrawn())
+}
+
+/// Checks that `owner` may start a call; see [`Accountant::admits_call`].
+pub(crate) fn admit_call(owner: &Owner) -> Result<(), Status> {
+    let is_admitted = !HAS_MANY_ABANDONED.load(Ordering::Relaxed)
+        || with_accountant(|accountant| accountant.admits_call(owner));
+    if is_admitted { Ok(()) } else { Err(status(&reported(api::Error::RequestTooManyRequests))) }
 }
 
 /// Memory that a connection holds, which is released on drop.
@@ -108,16 +123,12 @@ impl Reservation {
         if reservation.try_start(bytes) {
             return Ok(reservation);
         }
-        if bytes > with_accountant(|accountant| accountant.idle_capacity()) {
-            Limit::RequestMemory.report();
-            return Err(TOO_LARGE);
-        }
 
         Limit::MemoryWait.report();
         let (sender, started) = oneshot::channel();
         let ticket = with_accountant(|accountant| accountant.enqueue(owner, bytes, sender));
         let _queued = Queued(owner, ticket);
-        started.await.map_err(|_| api::Error::RequestTooManyRequests)
+        started.await.unwrap_or(Err(api::Error::Stopped))
     }
 
     /// Makes this reservation cover a request that needs `bytes`. Returns `false`, and empties the
@@ -142,7 +153,7 @@ impl Reservation {
     /// Changes the reservation to `bytes`, for data that cannot wait because it already exists.
     ///
     /// # Errors
-    /// `too many requests` if the reservation would grow, and there is no memory for its owner.
+    /// As [`Reservation::wait`], if the reservation would grow.
     #[inline]
     pub fn hold(&mut self, purpose: Purpose, bytes: usize) -> Result<(), Status> {
         let claim = Claim { purpose, bytes: if bytes > EXEMPT_BYTES { bytes } else { 0 } };
@@ -150,10 +161,8 @@ impl Reservation {
             return Ok(());
         }
 
-        if !with_accountant(|accountant| accountant.try_hold(&self.owner, self.claim, claim)) {
-            Limit::MemoryRefusal.report();
-            return Err(status(&api::Error::RequestTooManyRequests));
-        }
+        with_accountant(|accountant| accountant.try_hold(&self.owner, self.claim, claim))
+            .map_err(|refusal| status(&reported(refusal)))?;
         self.claim = claim;
         Ok(())
     }
@@ -209,6 +218,10 @@ impl Reservation {
         Reservation { owner: self.owner.clone(), claim: std::mem::take(&mut self.claim) }
     }
 
+    pub(crate) fn bytes(&self) -> usize {
+        self.claim.bytes
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.claim.bytes == 0
     }
@@ -221,49 +234,6 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.set(Purpose::State, 0);
-    }
-}
-
-/// The reservation with which a call runs, and which then covers its response. The transport and
-/// the member share it, so it lasts until both are done, even if the client cancels.
-#[derive(Clone, Debug, Default)]
-pub struct CallMemory(Arc<CallReservations>);
-
-#[derive(Debug, Default)]
-struct CallReservations {
-    work: Mutex<Reservation>,
-    /// Covers the request's own data, once the transport has abandoned the call.
-    request: OnceLock<Reservation>,
-}
-
-impl CallMemory {
-    /// Creates the empty reservation of a call from `owner`.
-    pub fn new(owner: &Owner) -> CallMemory {
-        let work = Mutex::new(Reservation::new(owner));
-        CallMemory(Arc::new(CallReservations { work, request: OnceLock::new() }))
-    }
-
-    /// Takes over the reservation of the call's request.
-    pub(crate) fn keep_request(&self, request: Reservation) {
-        self.0.request.get_or_init(|| request);
-    }
-
-    /// Locks the reservation.
-    pub fn lock(&self) -> parking_lot::MutexGuard<'_, Reservation> {
-        self.0.work.lock()
-    }
-
-    /// Returns the connection of the call.
-    pub fn owner(&self) -> Owner {
-        self.lock().owner.clone()
-    }
-
-    /// See [`Reservation::wait`].
-    pub async fn wait(&self, bytes: usize) -> Result<(), api::Error> {
-        self.lock().set(Purpose::Work, 0);
-        let reservation = Reservation::wait(&self.owner(), bytes).await?;
-        *self.lock() = reservation;
-        Ok(())
     }
 }
 

@@ -1,8 +1,9 @@
 //! Routes HTTP requests to gRPC methods. Applies the checks of Go etcd's interceptors, and returns
 //! grpc-go's error messages.
 
+use crate::accounting::call_memory::OpenCall;
 use crate::accounting::connection_info::ConnectionInfo;
-use crate::accounting::memory::{CallMemory, Reservation, cover_for_monitoring};
+use crate::accounting::memory::{Reservation, admit_call, cover_for_monitoring};
 use crate::call::future::{ActiveCall, Call, Step};
 use crate::call::headers::{GRPC, GrpcHeaders, grpc_content_type, parse_grpc_timeout, text};
 use crate::call::settings::Protocols;
@@ -206,6 +207,7 @@ fn admit<M: MemberApi, B>(
     }
 
     let checked = check(server, method, fields)
+        .and_then(|()| admit_call(&conn.owner))
         .map_err(with_http_ok)
         .and_then(|()| unexpired_timeout(fields));
     if let (Err((_, err)), Some(call_metrics)) = (&checked, &mut call_metrics) {
@@ -277,8 +279,8 @@ fn start_call<M: MemberApi>(
     body: RequestBody,
 ) -> Call<M> {
     let Admitted { method, call_metrics, mut caller, timeout, gzip, requires_leader } = call;
-    let memory = CallMemory::new(&conn.owner);
-    caller.memory = Some(memory.clone());
+    let open = OpenCall::new(&conn.owner);
+    caller.memory = Some(open.memory.clone());
 
     let stop = method.is_open_ended.then(|| server.stop.clone());
     let leader = (requires_leader && method.kind.is_stream())
@@ -290,8 +292,7 @@ fn start_call<M: MemberApi>(
         MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);
 
     if let Kind::BidiStreaming(stream) = &method.kind {
-        let _request_memory = Reservation::new(&conn.owner);
-        let options = StreamOptions { gzip, cancellation, _request_memory, memory, call_metrics };
+        let options = StreamOptions { gzip, cancellation, call_metrics, open };
         let body = stream(&server.services, caller, messages, options);
         return Call::Streaming(Some(ok_response(content_type, gzip, body)));
     }
@@ -301,7 +302,7 @@ fn start_call<M: MemberApi>(
     Call::Active(ActiveCall {
         server: server.clone(),
         method,
-        content_type,
+        content_type: (content_type != GRPC).then(|| Box::new(content_type)),
         gzip,
         cancellation: Some(cancellation),
         call_metrics,
@@ -309,6 +310,7 @@ fn start_call<M: MemberApi>(
         request_kind: None,
         messages,
         step,
+        open: Some(open),
     })
 }
 

@@ -10,8 +10,9 @@
 //! Cancellation can interrupt any state. The response waits for the client's half-close because h2
 //! would otherwise reset the stream, which some clients report as an error.
 
+use crate::accounting::call_memory::OpenCall;
 use crate::accounting::footprint::decoded_footprint;
-use crate::accounting::memory::{CallMemory, Reservation};
+use crate::call::headers::GRPC;
 use crate::call::state::{HttpFuture, ServerState};
 use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::messages::cancellation::Cancellation;
@@ -63,8 +64,8 @@ pub(crate) enum Call<M: MemberApi> {
 pub(crate) struct ActiveCall<M: MemberApi> {
     pub server: Arc<ServerState<M>>,
     pub method: &'static Method<M>,
-    /// The content type of the response.
-    pub content_type: HeaderValue,
+    /// The content type of the response, if it is not [`GRPC`]. The box keeps the future small.
+    pub content_type: Option<Box<HeaderValue>>,
     pub gzip: bool,
     /// The conditions that cancel the call. `None` after they were moved into a streaming response.
     pub cancellation: Option<Cancellation>,
@@ -75,6 +76,8 @@ pub(crate) struct ActiveCall<M: MemberApi> {
     pub request_kind: Option<RequestKind>,
     pub messages: MessageReader,
     pub step: Step,
+    /// `None` after it was moved into a streaming response.
+    pub open: Option<OpenCall>,
 }
 
 pub(crate) enum Step {
@@ -84,7 +87,7 @@ pub(crate) enum Step {
         /// It is boxed to keep the future of every other call small.
         first: Option<Box<Bytes>>,
     },
-    AwaitingMember(ResponseReceiver, CallMemory),
+    AwaitingMember(ResponseReceiver),
     AwaitingService(ServiceFuture),
     /// The response is ready, and waits up to [`END_TIMEOUT`] for the client to end its side.
     Ending(Option<Result<Body, Status>>, Option<Pin<Box<Sleep>>>),
@@ -113,7 +116,7 @@ impl<M: MemberApi> Future for Call<M> {
                 }
                 call.record_metrics(&outcome);
 
-                let content_type = call.content_type.clone();
+                let content_type = call.content_type.take().map_or(GRPC, |other| *other);
                 let response = match outcome {
                     Ok(body) => ok_response(content_type, call.gzip, body),
                     Err(err) => error_response(StatusCode::OK, content_type, &err),
@@ -195,20 +198,18 @@ impl<M: MemberApi> ActiveCall<M> {
                     }
                 }
 
-                Step::AwaitingMember(receiver, memory) => {
-                    self.messages.discard_available(cx);
+                Step::AwaitingMember(receiver) => {
+                    let _ = self.messages.poll_end(cx);
                     let result = ready!(Pin::new(receiver).poll(cx));
-                    let reservation = memory.lock().take();
 
                     self.note_member_response(&result);
-                    self.step = self.respond(self.encode(result), reservation);
+                    self.step = self.respond(self.encode(result));
                 }
 
                 Step::AwaitingService(work) => {
-                    self.messages.discard_available(cx);
+                    let _ = self.messages.poll_end(cx);
                     let framed = ready!(work.as_mut().poll(cx));
-                    let reservation = Reservation::new(self.messages.owner());
-                    self.step = self.respond(framed.map(Body::message), reservation);
+                    self.step = self.respond(framed.map(Body::message));
                 }
 
                 Step::Ending(result, timer) => {
@@ -249,6 +250,8 @@ impl<M: MemberApi> ActiveCall<M> {
         self.yield_after(bytes);
         let footprint = bytes + decoded_footprint(self.method.name, &message) + caller.token_len();
         self.messages.hold(footprint)?;
+        let open = self.open.as_ref().expect("a call is started only once");
+        open.keep_request(self.messages.take_reservation());
         self.log_record.set_request(&message);
 
         // A request for the member is metered later, once it has been decoded.
@@ -268,18 +271,13 @@ impl<M: MemberApi> ActiveCall<M> {
                     serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?;
                 Step::AwaitingService(work)
             }
-            Kind::ServerStreaming(open) => {
-                let cancellation =
-                    self.cancellation.take().expect("a streaming response is started only once");
-                let options = StreamOptions {
-                    gzip: self.gzip,
-                    cancellation,
-                    _request_memory: self.messages.take_reservation(),
-                    memory: caller.memory.clone().unwrap_or_default(),
-                    call_metrics: self.call_metrics.take(),
-                };
+            Kind::ServerStreaming(serve) => {
+                let parts = self.cancellation.take().zip(self.open.take());
+                let (cancellation, open) = parts.expect("a call is started only once");
+                let call_metrics = self.call_metrics.take();
+                let options = StreamOptions { gzip: self.gzip, cancellation, call_metrics, open };
 
-                return open(services, caller, message, options)
+                return serve(services, caller, message, options)
                     .map(Some)
                     .map_err(|e| reader::malformed(&e));
             }
@@ -312,8 +310,7 @@ impl<M: MemberApi> ActiveCall<M> {
         }
 
         self.request_kind = kind_of(&request);
-        let memory = caller.memory.clone().unwrap_or_default();
-        Step::AwaitingMember(self.server.services.call(caller, request), memory)
+        Step::AwaitingMember(self.server.services.call(caller, request))
     }
 
     fn encode(&self, result: Result<member::Response, api::Error>) -> Result<Body, Status> {
@@ -340,22 +337,14 @@ impl<M: MemberApi> ActiveCall<M> {
     }
 
     /// Hands the call's memory over to its response.
-    fn respond(&self, body: Result<Body, Status>, reservation: Reservation) -> Step {
+    fn respond(&self, body: Result<Body, Status>) -> Step {
         if let Ok(Body::Message(Some(framed))) = &body {
             self.yield_after(framed.len());
         }
 
+        let open = self.open.as_ref().expect("a unary call keeps its memory");
+        let reservation = open.memory.lock().take();
         Step::Ending(Some(body.and_then(|body| body.covered(reservation))), None)
-    }
-}
-
-impl<M: MemberApi> Drop for ActiveCall<M> {
-    /// Keeps the request's memory reserved until the member drops the request, which may stay in
-    /// the member's queues when its call is canceled or times out.
-    fn drop(&mut self) {
-        if let Step::AwaitingMember(_, memory) = &self.step {
-            memory.keep_request(self.messages.take_reservation());
-        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! hyper passes each request to `call`, or in a proxy to a [`relay::Relay`].
 
 pub(crate) mod policy;
+mod receive_buffer;
 pub(crate) mod relay;
 pub(crate) mod secure;
 pub(crate) mod serve;

@@ -73,6 +73,9 @@ const CHARGE_STEP: usize = 32 << 10;
 /// Without yielding, h2 reads all available input before it hands out the first request, and until
 /// then keeps even the streams that the client has reset.
 const BURST_MAX: usize = 8 << 20;
+/// Weight of a byte of DATA in a burst, so that 32 KiB end one. No reservation covers DATA until its
+/// call has taken it from h2, and all connections may be read before any call runs.
+const DATA_WEIGHT: usize = BURST_MAX / (32 << 10);
 
 /// A client connection with keepalive enforcement, memory accounting and graceful closing.
 #[derive(Debug)]
@@ -129,7 +132,7 @@ struct State {
     /// The sum of the costs in `open`.
     open_cost: usize,
     last_stream: u32,
-    /// Bytes of memory charged for the streams opened since reading last yielded to other tasks.
+    /// What has been read since reading last yielded to other tasks; see [`BURST_MAX`].
     burst: usize,
     /// Whether the last write found the socket full.
     is_write_blocked: bool,
@@ -163,6 +166,7 @@ impl State {
 
         match frame.kind {
             Kind::Headers => self.on_headers(frame.stream, header_size),
+            Kind::Data => self.burst += frame.len * DATA_WEIGHT,
             Kind::Reset => self.close_stream(frame.stream),
             Kind::Ping if frame.flags & frames::ACK == 0 => {
                 if let Some(min_time) = min_time {

@@ -5,6 +5,7 @@ use crate::accounting::connection_info::ConnectionInfo;
 use crate::accounting::memory::{Purpose, Reservation};
 use crate::client_log::remote_text;
 use crate::connection::policy::PREFACE_TIMEOUT;
+use crate::connection::receive_buffer::ClientSocket;
 use crate::connection::unready::Gate;
 use crate::observation::clients::ClientRegistry;
 use futures_util::future::BoxFuture;
@@ -103,19 +104,19 @@ pub(crate) trait Socket: Io + Sync {
     fn local(&self) -> Option<SocketAddr>;
 }
 
-impl Socket for TcpStream {
+impl Socket for ClientSocket {
     async fn peek(&self) -> io::Result<Option<u8>> {
         let mut first = [0];
-        let len = TcpStream::peek(self, &mut first).await?;
+        let len = self.tcp.peek(&mut first).await?;
         Ok((len > 0).then_some(first[0]))
     }
 
     fn remote(&self) -> Option<SocketAddr> {
-        self.peer_addr().ok().map(canonical)
+        self.tcp.peer_addr().ok().map(canonical)
     }
 
     fn local(&self) -> Option<SocketAddr> {
-        self.local_addr().ok().map(canonical)
+        self.tcp.local_addr().ok().map(canonical)
     }
 }
 
@@ -173,7 +174,7 @@ impl Security {
         Box::pin(async move {
             match stream {
                 Stream::Tcp(stream) => {
-                    let socket = TcpStream::from_std(stream).map_err(log).ok()?;
+                    let socket = ClientSocket::new(TcpStream::from_std(stream).map_err(log).ok()?);
                     self.secure(socket, handshakes, memory, clients, gate).await
                 }
                 Stream::Unix(stream) => {

@@ -19,7 +19,7 @@ use http_body::Body;
 use metrics::RequestMeter;
 use std::error::Error;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use tonic::Status;
 
 /// Size in bytes of a gRPC message prefix: the compressed flag and the length.
@@ -146,28 +146,13 @@ where
         }
     }
 
-    /// Discards input until the client has ended its side of the stream.
+    /// Discards what the client sends after its only request, so that it does not pile up in h2.
+    /// Completes when the client has ended its side of the stream.
     pub fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while !self.body.is_end_stream() {
-            match Pin::new(&mut self.body).poll_frame(cx) {
-                Poll::Ready(Some(Ok(_))) => {}
-                Poll::Ready(_) => break,
-                Poll::Pending => {
-                    self.reservation.set_purpose(Purpose::Transit);
-                    return Poll::Pending;
-                }
-            }
+            let Some(Ok(_)) = ready!(Pin::new(&mut self.body).poll_frame(cx)) else { break };
         }
-
-        self.reservation.set_purpose(Purpose::State);
         Poll::Ready(())
-    }
-
-    /// Discards what the client has sent after its only request, so that it does not pile up in h2.
-    pub fn discard_available(&mut self, cx: &mut Context<'_>) {
-        while !self.body.is_end_stream() {
-            let Poll::Ready(Some(Ok(_))) = Pin::new(&mut self.body).poll_frame(cx) else { return };
-        }
     }
 
     /// Charges the stream's unread input to the memory budget while the caller cannot take more

@@ -1,7 +1,8 @@
 //! Encodes gRPC responses: one or more length-prefixed messages, followed by trailers with the
 //! call's status. A rejected call gets a trailers-only response.
 
-use crate::accounting::memory::{CallMemory, Purpose, Reservation, guarded};
+use crate::accounting::call_memory::OpenCall;
+use crate::accounting::memory::{Purpose, Reservation, guarded};
 use crate::member_api::ChunkStream;
 use crate::messages::cancellation::Cancellation;
 use crate::messages::reader::PREFIX_LEN;
@@ -378,11 +379,9 @@ pub(crate) struct StreamOptions {
     pub gzip: bool,
     /// The conditions that terminate the stream early, such as its deadline.
     pub cancellation: Cancellation,
-    /// The memory budget reserved for the request, which the stream may retain until it ends.
-    pub _request_memory: Reservation,
-    /// The memory that the member has reserved for the next message, if any.
-    pub memory: CallMemory,
     pub call_metrics: Option<CallMetrics>,
+    /// The memory of the request, and any that the member has reserved for the next message.
+    pub open: OpenCall,
 }
 
 /// A response body that encodes a stream of messages until the stream ends or is canceled.
@@ -548,7 +547,7 @@ where
             // A full batch exceeds `BATCH_BYTES` by a part of its last message.
             self.last_batch_len = self.data.len().min(2 * BATCH_BYTES);
             let batch = std::mem::take(&mut self.data);
-            match self.options.memory.lock().take().cover(batch.into()) {
+            match self.options.open.memory.lock().take().cover(batch.into()) {
                 Ok(data) => self.sending = data,
                 Err(status) => {
                     self.phase = Phase::Ended(status);

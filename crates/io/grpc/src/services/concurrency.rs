@@ -189,9 +189,13 @@ impl<M: MemberApi> Drop for Waiter<M> {
 
         let services = self.services.clone();
         let withdraw = self.contender.withdraw_txn();
+
+        // The call's reservation covers the cleanup, which is thus neither refused nor canceled.
+        let memory = self.cleanup_caller.memory.take();
         let member = self.cleanup_caller.clone();
 
         runtime.spawn(async move {
+            let _memory = memory;
             let should_retry = |result: Result<_, Error>| {
                 result.is_err_and(|error| is_transient(&error) || error == Error::AuthOldRevision)
             };
@@ -272,8 +276,8 @@ impl<M: MemberApi> Services<M> {
         let name = name.clone();
         let (out, waiter) = oneshot::channel();
 
-        // A separate task, so that the key is also deleted if the call is canceled while the
-        // transaction is in flight.
+        // A separate task, so that the key is also deleted if the call is canceled after the
+        // transaction was proposed. Until then, the member drops it with the call.
         tokio::spawn(async move {
             let response = services.txn(&caller, recipes::enqueue_txn(&name, lease, value)).await;
             let waiter = response.map(|response| {

@@ -5,7 +5,7 @@
 //! That task keeps renewing leases even when the client is not reading responses, for example
 //! because other streams have filled its flow control window.
 
-use crate::accounting::memory::{Account, Charge};
+use crate::accounting::memory::{Account, CallMemory, Charge};
 use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::messages::reader::{MessageReader, ReadError, malformed, read_error_status};
 use crate::messages::response_body::{Body, StreamEncoder, StreamOptions};
@@ -31,9 +31,9 @@ const QUEUED_COST: usize = size_of::<Result<Response, api::Error>>() + 256;
 /// verified for each keepalive, so shorter queues bound the work wasted on a huge invalid token.
 const TOKEN_UNIT: usize = 16 << 10;
 
-/// A keepalive that was submitted to the member, and its memory charge. The first two keepalives of
-/// a stream are not charged.
-type Queued = (ResponseReceiver, Option<Charge>);
+/// A keepalive that was submitted to the member, and its memory. The first two keepalives of a
+/// stream are not charged.
+type Queued = (ResponseReceiver, Option<CallMemory>);
 
 fn queue_limit(caller: &Caller) -> usize {
     QUEUE_MAX.div_ceil(1 + caller.token_len() / TOKEN_UNIT)
@@ -87,10 +87,15 @@ fn submit<M: MemberApi>(
     services: &Services<M>,
     caller: &Caller,
     message: Result<Option<Bytes>, ReadError>,
-) -> Result<Option<ResponseReceiver>, Status> {
+    charge: Option<Charge>,
+) -> Result<Option<Queued>, Status> {
     let request = read(message).inspect_err(|err| count_failure("lease-keepalive", err))?;
     let Some(request) = request else { return Ok(None) };
-    Ok(Some(services.call(caller.clone(), Request::LeaseKeepAlive(request))))
+
+    let mut caller = caller.clone();
+    caller.memory = caller.memory.map(|memory| memory.nested(charge));
+    let memory = caller.memory.clone();
+    Ok(Some((services.call(caller, Request::LeaseKeepAlive(request)), memory)))
 }
 
 fn read(
@@ -123,8 +128,8 @@ async fn read_loop<M: MemberApi>(
 
         // Read one keepalive and submit it.
         let message = requests.message().await;
-        match submit(&services, &caller, message)? {
-            Some(receiver) => permit.send((receiver, charge)),
+        match submit(&services, &caller, message, charge)? {
+            Some(queued) => permit.send(queued),
             None => return Ok(()),
         }
     }
@@ -139,9 +144,7 @@ impl<M: MemberApi> KeepAlive<M> {
             let submitted = match &mut self.requests {
                 ReadState::First(requests) | ReadState::Second(requests) => {
                     let Poll::Ready(message) = requests.poll_message(cx) else { return };
-                    let receiver = submit(&self.services, &self.caller, message);
-                    let uncharged = |receiver| (receiver, None);
-                    receiver.map(|receiver| receiver.map(uncharged))
+                    submit(&self.services, &self.caller, message, None)
                 }
                 ReadState::Spawned(from_reader) => {
                     let Poll::Ready(queued) = from_reader.poll_recv(cx) else { return };

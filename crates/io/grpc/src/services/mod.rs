@@ -12,7 +12,6 @@ mod usage;
 pub(crate) mod watch;
 mod watch_ledger;
 
-use crate::accounting::memory::CallMemory;
 use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::messages::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::observation::spans::{self, Attribute, Span};
@@ -48,9 +47,8 @@ impl<M: MemberApi> Services<M> {
     }
 
     pub async fn request(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
-        // Each of the requests that a service makes has its own reservation.
-        let memory = caller.memory.map(|memory| CallMemory::new(&memory.owner()));
-        let caller = Caller { reads_ranges_in_parts: false, memory: memory.clone(), ..caller };
+        let memory = caller.memory.map(|memory| memory.nested(None));
+        let caller = Caller { reads_ranges_in_parts: false, memory, ..caller };
         let response = self.call(caller, request).await?;
 
         match response {

@@ -5,13 +5,15 @@
 //! tungstenite provides only the framing. Its `handshake` feature would add a crate to the build,
 //! and rejects the lists in `Upgrade` and `Sec-WebSocket-Version` that Go etcd accepts.
 
+use super::error::error_line;
 use super::{GatewayRequest, Source};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use futures_util::SinkExt as _;
-use grpc::MemberApi;
 use grpc::handler::{Body, ConnectionInfo, ServerState};
 use grpc::memory::{Purpose, Reservation, with_reservation};
+use grpc::{MemberApi, Owner};
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -29,8 +31,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error as SocketError, Message};
+use tonic::Status;
 
 /// The GUID used to compute `Sec-WebSocket-Accept` (RFC 6455, section 1.3).
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -70,7 +73,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Buffered<S> {
         let peak = self.peak.max(self.unparsed);
         self.peak = peak;
         let held = self.reservation.hold(Purpose::State, peak);
-        Poll::Ready(held.map_err(|_| io::ErrorKind::OutOfMemory.into()))
+        Poll::Ready(held.map_err(io::Error::other))
     }
 }
 
@@ -226,11 +229,8 @@ async fn serve_socket<M: MemberApi, S>(
                     break;
                 }
             }
-            received = receive(capacity, &mut socket) => match received {
-                Received::Text(mut text) => {
-                    text.push(b'\n');
-                    let Ok(text) = with_reservation(&owner, text.into()) else { break };
-
+            received = receive(capacity, &mut socket, &owner) => match received {
+                Received::Text(text) => {
                     // The channel cannot be full: this task waited for capacity and is the only
                     // sender.
                     if let Some(requests) = &requests {
@@ -240,6 +240,10 @@ async fn serve_socket<M: MemberApi, S>(
                 Received::Control => {}
                 // The call has stopped reading requests.
                 Received::InputClosed => requests = None,
+                Received::Refused(status) => {
+                    let _ = send(&mut socket, error_line(&status).trim_end().into()).await;
+                    break;
+                }
                 Received::Disconnected => break,
             },
             () = async { let _ = stop.wait_for(|stop| *stop).await; } => break,
@@ -250,9 +254,11 @@ async fn serve_socket<M: MemberApi, S>(
 }
 
 enum Received {
-    Text(Vec<u8>),
+    Text(Bytes),
     Control,
     InputClosed,
+    /// There is no memory for the message.
+    Refused(Status),
     Disconnected,
 }
 
@@ -260,6 +266,7 @@ enum Received {
 async fn receive<S>(
     capacity: impl Future<Output = bool>,
     socket: &mut WebSocketStream<Buffered<S>>,
+    owner: &Owner,
 ) -> Received
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -281,8 +288,13 @@ where
     }
 
     match message {
-        Some(Ok(Message::Text(text))) => Received::Text(text.as_bytes().to_vec()),
-        Some(Ok(Message::Binary(bytes))) => Received::Text(bytes.to_vec()),
+        Some(Ok(message @ (Message::Text(_) | Message::Binary(_)))) => {
+            let line = [&message.into_data()[..], b"\n"].concat();
+            with_reservation(owner, line.into()).map_or_else(Received::Refused, Received::Text)
+        }
+        Some(Err(SocketError::Io(error))) => {
+            error.downcast().map_or(Received::Disconnected, Received::Refused)
+        }
         Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => Received::Control,
         Some(Ok(Message::Close(_)) | Err(_)) | None => Received::Disconnected,
     }

@@ -366,6 +366,7 @@ impl Core {
     /// Makes the member's current status visible to the other threads.
     fn publish_status(&mut self) {
         self.hub.report_gap(self.member.applied());
+        self.peers.grant(self.member.append_credit());
         self.recorder.publish_status(&self.member, &self.shared.stats);
         self.shared.status.set_wait(self.member.wait());
         self.shared.status.set_left_behind(self.member.is_left_behind());

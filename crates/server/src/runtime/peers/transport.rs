@@ -18,7 +18,7 @@ use grpc::Caller;
 use member::fair::Flow;
 use member::incoming::SnapshotReceiver;
 use member::status::{DatabaseRequest, PeerStatus};
-use member::{Call, Input, Outcome, Principal, Request, Response, db_snapshot_name};
+use member::{Call, Input, Outcome, PeerMessage, Principal, Request, Response, db_snapshot_name};
 use queue::{BypassReceiver, BypassSender};
 use rafthttp::{
     DbSnapshotSink, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember, MemberInfo, PeerIdentity,
@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::TrySendError;
 use std::time::Instant;
 use store::Applied;
@@ -65,6 +65,15 @@ pub enum PeerEvent {
     Removed,
 }
 
+/// Sums of the bytes in appends, by which the core thread paces the transport.
+#[derive(Default)]
+struct AppendCredit {
+    received: AtomicU64,
+    handled: AtomicU64,
+    /// How far `received` may grow. It never falls, so an invitation holds.
+    granted: AtomicU64,
+}
+
 /// What the transport needs from the components that depend on it.
 pub trait Upcalls: Send + Sync {
     /// Handles the queued inputs on this thread if the core is idle. Returns whether it did.
@@ -89,6 +98,7 @@ pub struct PeerHandler {
     /// Number of raft messages queued for the core thread, limited to `MESSAGES_MAX`. Other events,
     /// such as reports of unreachable peers, are rare and not counted.
     waiting: Arc<AtomicUsize>,
+    credit: Arc<AppendCredit>,
 
     /// The thread that decodes and validates the entries of large raft messages. The messages in
     /// its queue are included in `waiting`.
@@ -111,6 +121,7 @@ pub struct PeerHandler {
 pub struct Peers {
     inputs: BypassReceiver<PeerEvent>,
     waiting: Arc<AtomicUsize>,
+    credit: Arc<AppendCredit>,
 
     transport: Option<Transport>,
     handles: Arc<Handles>,
@@ -133,6 +144,7 @@ pub fn channel(
     let (sender, inputs) = queue::bypass(inbox.clone(), || inbox::Message::Wake);
     let sender = Arc::new(sender);
     let waiting = Arc::<AtomicUsize>::default();
+    let credit = Arc::<AppendCredit>::default();
     let local_id = identity.member;
 
     let handler = PeerHandler {
@@ -140,6 +152,7 @@ pub fn channel(
         validator: Arc::new(ThreadPool::new("peer-validate", 1)),
         validating: Arc::default(),
         waiting: waiting.clone(),
+        credit: credit.clone(),
         inbox,
         handles: handles.clone(),
         readers,
@@ -153,6 +166,7 @@ pub fn channel(
     let peers = Peers {
         inputs,
         waiting,
+        credit,
         transport: None,
         handles,
         local_id,
@@ -193,10 +207,19 @@ impl Peers {
     /// Drains the queued peer input without blocking.
     pub fn drain(&self) -> impl Iterator<Item = PeerEvent> {
         self.inputs.drain().inspect(|input| {
-            if let PeerEvent::Message(_) | PeerEvent::Process { .. } = input {
+            if let PeerEvent::Message(message) | PeerEvent::Process { message, .. } = input {
                 self.waiting.fetch_sub(1, Ordering::Relaxed);
+                if let Input::Raft(message) = message {
+                    self.credit.handled.fetch_add(message.append_bytes, Ordering::Relaxed);
+                }
             }
         })
+    }
+
+    /// Takes [`member::Member::append_credit`], after the drained input has been handled.
+    pub fn grant(&self, bytes: u64) {
+        let handled = self.credit.handled.load(Ordering::Relaxed);
+        self.credit.granted.fetch_max(handled + bytes, Ordering::Relaxed);
     }
 
     /// Sends raft messages to peers. A member that `is_busy` leaves the writing to the peer
@@ -292,12 +315,9 @@ impl PeerHandler {
         let is_ordered = matches!(message.kind, MessageType::MsgApp | MessageType::MsgProp);
         let is_large = bytes > INLINE_VALIDATION_MAX;
         let uses_thread = is_ordered && (is_large || self.validating.load(Ordering::SeqCst) > 0);
-        if !uses_thread {
-            return self.validate_and_send(message, ack);
-        }
 
         // Leave half of the queue to heartbeats and votes.
-        if self.validating.load(Ordering::SeqCst) >= MESSAGES_MAX / 2 {
+        if uses_thread && self.validating.load(Ordering::SeqCst) >= MESSAGES_MAX / 2 {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
             if let Some(ack) = ack {
                 let _ = ack.send(Err("raft message queue is full".into()));
@@ -305,8 +325,22 @@ impl PeerHandler {
             return false;
         }
 
+        let append_bytes = if message.kind == MessageType::MsgApp { bytes as u64 } else { 0 };
+        let is_invited = self.has_room_for_append();
+        self.credit.received.fetch_add(append_bytes, Ordering::Relaxed);
+
+        let validate = move || {
+            let mut message = PeerMessage::new(message);
+            message.append_bytes = append_bytes;
+            message.is_invited = is_invited;
+            message
+        };
+        if !uses_thread {
+            return self.prefetch_and_send(validate(), ack);
+        }
+
         self.run_in_order(move |handler| {
-            handler.validate_and_send(message, ack);
+            handler.prefetch_and_send(validate(), ack);
             handler.inputs.wake();
         });
         true
@@ -323,8 +357,7 @@ impl PeerHandler {
         });
     }
 
-    fn validate_and_send(&self, message: Message, ack: Option<Ack>) -> bool {
-        let mut message = member::PeerMessage::new(message);
+    fn prefetch_and_send(&self, mut message: PeerMessage, ack: Option<Ack>) -> bool {
         for prefetch in message.take_prefetches() {
             // Replication does not wait for these reads.
             if let Some(prefetch) = prefetch.needed(&self.handles.applied.load()) {
@@ -438,6 +471,10 @@ impl LocalMember for PeerHandler {
         }
 
         self.submit(message, None)
+    }
+
+    fn has_room_for_append(&self) -> bool {
+        self.credit.received.load(Ordering::Relaxed) < self.credit.granted.load(Ordering::Relaxed)
     }
 
     fn flush_received(&self) {

@@ -7,6 +7,7 @@
 use crate::config::{Config, MemoryPlan, memory_plan};
 use member::Fatal;
 use parking_lot::Mutex;
+use platform::MemoryLimit;
 use rustix::process::{Resource, getrlimit};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -33,11 +34,24 @@ const MEASURE_PAUSE_FACTOR: u32 = 20;
 #[derive(Debug)]
 pub struct Memory {
     limit: AtomicUsize,
-    /// When to read the cgroup's limit again, or `None` if `--memory-limit` is given.
-    next_reading: Mutex<Option<Instant>>,
+    /// Whether `--memory-limit` is given.
+    is_given: bool,
+    readings: Mutex<Readings>,
     /// Whether the member has yet to learn the current limit.
     is_new: AtomicBool,
     is_short: AtomicBool,
+    free_bytes: AtomicUsize,
+}
+
+/// What the kernel has last reported.
+#[derive(Debug, Default)]
+struct Readings {
+    limit: MemoryLimit,
+    limit_read_at: Option<Instant>,
+    /// Bytes that count against the limit of the process.
+    size: usize,
+    /// The CPU time of the process until which `size` is recent enough.
+    valid_until: Duration,
 }
 
 impl Memory {
@@ -45,10 +59,12 @@ impl Memory {
     pub fn new(given_limit: u64) -> Memory {
         Memory {
             limit: memory_plan(given_limit).limit.into(),
-            next_reading: Mutex::new((given_limit == 0).then(Instant::now)),
+            is_given: given_limit > 0,
+            readings: Mutex::default(),
             // The limit may have changed while the member was loading its data.
             is_new: (given_limit == 0).into(),
             is_short: false.into(),
+            free_bytes: 0.into(),
         }
     }
 
@@ -62,16 +78,13 @@ impl Memory {
         self.is_new.swap(false, Ordering::SeqCst).then(|| self.plan())
     }
 
-    /// Adopts the cgroup's limit, if a reading is due. Kubernetes resizes running containers.
-    fn follow_limit(&self) {
-        let now = Instant::now();
-        match &mut *self.next_reading.lock() {
-            Some(due) if *due <= now => *due = now + LIMIT_INTERVAL,
-            _ => return,
-        }
+    /// Adopts the cgroup's limit. Kubernetes resizes running containers.
+    fn follow_limit(&self, readings: &mut Readings) {
+        let Some(limit) = platform::memory_limit() else { return };
+        let plan = MemoryPlan::new(limit.bytes);
+        readings.limit = limit;
 
-        let Some(plan) = platform::memory_limit().map(MemoryPlan::new) else { return };
-        if self.limit.swap(plan.limit, Ordering::SeqCst) != plan.limit {
+        if !self.is_given && self.limit.swap(plan.limit, Ordering::SeqCst) != plan.limit {
             self.is_new.store(true, Ordering::SeqCst);
             report_limit(plan);
         }
@@ -82,32 +95,60 @@ impl Memory {
         self.is_short.load(Ordering::Relaxed)
     }
 
+    /// Returns the bytes into which a queue may grow. With 0, queues must give back what they can.
+    pub fn free_bytes(&self) -> usize {
+        self.free_bytes.load(Ordering::Relaxed)
+    }
+
     /// Tells the accountant the size of the process, which also covers what no reservation counts,
     /// such as stacks and fragmentation. Returns the time until the next call is due.
     pub fn measure(&self, index_bytes: usize, clear_caches: impl FnOnce()) -> Duration {
-        self.follow_limit();
+        let readings = &mut *self.readings.lock();
+        if readings.limit_read_at.is_none_or(|at| at.elapsed() >= LIMIT_INTERVAL) {
+            readings.limit_read_at = Some(Instant::now());
+            readings.valid_until = Duration::ZERO;
+            self.follow_limit(readings);
+        }
         let plan = self.plan();
-        let target = plan.target();
 
-        // An error may take a quarter of the reserve.
-        let tolerance = (plan.limit - target) as u64 / 4;
+        // A process needs CPU time to grow, so an idle one is rarely measured.
+        let cpu_time = platform::process_cpu_time();
+        let is_due = cpu_time >= readings.valid_until || self.free_bytes() == 0;
         let cpu_before = platform::thread_cpu_time();
-        let resident = platform::resident_bytes(tolerance).unwrap_or(0) as usize;
+        if is_due {
+            readings.size = charged_bytes(plan, &readings.limit);
+        }
         let min_pause = (platform::thread_cpu_time() - cpu_before) * MEASURE_PAUSE_FACTOR;
 
-        let clients_need_more = grpc::memory::measure(target, resident, IDLE_BYTES + index_bytes);
+        let clients_need_more =
+            grpc::memory::measure(plan, readings.size, IDLE_BYTES + index_bytes);
         if clients_need_more {
             clear_caches();
         }
 
         // Unread watch events are limited early enough to leave clients their minimum.
-        let headroom = (target - target / 6).saturating_sub(resident);
+        let headroom = (plan.target() - plan.target() / 6).saturating_sub(readings.size);
         self.is_short.store(headroom == 0, Ordering::Relaxed);
+        self.free_bytes.store(if clients_need_more { 0 } else { headroom }, Ordering::Relaxed);
 
         let (min_ms, max_ms) = MEASURE_INTERVAL_MS;
-        Duration::from_millis((headroom / GROWTH_PER_MS).clamp(min_ms, max_ms) as u64)
-            .max(min_pause)
+        let pause = Duration::from_millis((headroom / GROWTH_PER_MS).clamp(min_ms, max_ms) as u64);
+        if is_due {
+            readings.valid_until = cpu_time + min_pause / MEASURE_PAUSE_FACTOR + pause / 4;
+        }
+        pause.max(min_pause)
     }
+}
+
+/// Returns the bytes that count against `plan`, in a cgroup or machine with `limit`.
+fn charged_bytes(plan: MemoryPlan, limit: &MemoryLimit) -> usize {
+    // An error may take a quarter of the reserve.
+    let tolerance = (plan.limit - plan.target()) as u64 / 4;
+    let resident = platform::resident_bytes(tolerance).unwrap_or(0);
+
+    // Sockets first use what `--memory-limit` leaves of the cgroup's limit.
+    let spare = limit.bytes.saturating_sub(plan.limit as u64);
+    (resident + limit.socket_bytes().saturating_sub(spare)) as usize
 }
 
 fn report_limit(plan: MemoryPlan) {
@@ -121,7 +162,7 @@ pub fn log_limit(config: &Config) {
     let plan = config.memory_plan();
     report_limit(plan);
 
-    if let Some(available) = platform::memory_limit()
+    if let Some(MemoryLimit { bytes: available, .. }) = platform::memory_limit()
         && available < plan.limit as u64
     {
         tracing::warn!(

@@ -82,17 +82,16 @@ struct DelayedRead {
 /// A client that waits for the result of a unary read.
 type Waiter = (Responder, Principal);
 
-/// The queue of a reader pool, which serves clients in rotation.
+/// The queue of a reader pool, which serves clients in rotation. It needs no limit, because each
+/// read keeps the memory of its call.
 struct Pool {
     tasks: Mutex<FairQueue<Queued>>,
-    limit: usize,
     threads: ThreadPool,
     handles: Arc<Handles>,
     coalescer: Arc<Mutex<RangeCoalescer<Waiter>>>,
 }
 
 impl Pool {
-    /// Queues a task regardless of the limit.
     fn push(self: &Arc<Self>, flow: Flow, task: Task) {
         self.tasks.lock().push(flow, (task, Handle::try_current().ok()));
 
@@ -131,13 +130,6 @@ impl Pool {
         }
         self.push(responder.flow(), Task::Job(Job::Read { responder, principal, request }));
     }
-
-    /// Returns whether to reject a new read. A client that has none queued may exceed the limit.
-    fn is_full(&self, flow: Flow) -> bool {
-        let tasks = self.tasks.lock();
-        let limit = if tasks.contains(flow) { self.limit } else { 2 * self.limit };
-        tasks.len() >= limit
-    }
 }
 
 /// A handle to the reader thread pools.
@@ -151,6 +143,7 @@ pub struct Readers {
     prefetch_bytes: Arc<Semaphore>,
     history: Arc<Pool>,
     hashes: Arc<Pool>,
+    scan_turn: Arc<tokio::sync::Mutex<()>>,
     snapshots: Arc<Pool>,
     coalescer: Arc<Mutex<RangeCoalescer<Waiter>>>,
 }
@@ -158,12 +151,10 @@ pub struct Readers {
 impl Readers {
     /// Creates the pools. Their threads start on demand.
     pub fn new(parallelism: Parallelism, handles: &Arc<Handles>) -> Readers {
-        let limit = handles.memory.plan().queued_requests();
-        let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(2 * limit)));
+        let coalescer = Arc::<Mutex<RangeCoalescer<Waiter>>>::default();
         let pool = |name, max_threads| {
             Arc::new(Pool {
                 tasks: Mutex::new(FairQueue::new(1)),
-                limit,
                 threads: ThreadPool::new(name, max_threads),
                 handles: handles.clone(),
                 coalescer: coalescer.clone(),
@@ -178,6 +169,7 @@ impl Readers {
             prefetch_bytes: Arc::new(Semaphore::new(PREFETCH_QUEUE_BYTES)),
             history: pool("watch-sync", parallelism.watch_hubs),
             hashes: pool("hasher", 1),
+            scan_turn: Arc::default(),
             snapshots: pool("snapshot", SNAPSHOT_THREADS),
             coalescer,
         }
@@ -191,49 +183,22 @@ impl Readers {
         };
 
         let pool = match job {
-            // Watch history reads must not be dropped, so they bypass the limit. Each hub has at
-            // most one in flight.
-            Job::History { .. } => return self.history.push(flow, Task::Job(job)),
+            Job::History { .. } => &self.history,
             Job::Read { responder, principal, request: Request::Range(range) }
                 if coalesce::is_list(&range) =>
             {
-                return self.list(range, (responder, principal));
+                let first = self.coalescer.lock().join(range, (responder, principal));
+                if let Some(range) = first {
+                    self.lists.push(flow, Task::List(range));
+                }
+                return;
             }
             Job::Read { request: Request::Hash(_) | Request::HashKv(_), .. } => &self.hashes,
             Job::Read { request: Request::Range(_), .. } => &self.keys,
             Job::Read { .. } | Job::Step(_) => &self.lists,
         };
 
-        self.queue(pool, flow, Task::Job(job));
-    }
-
-    fn list(&self, range: pb::RangeRequest, waiter: Waiter) {
-        let (responder, _) = &waiter;
-        let flow = responder.flow();
-
-        let joined = self.coalescer.lock().join(range, waiter);
-        match joined {
-            Ok(Some(range)) => self.queue(&self.lists, flow, Task::List(range)),
-            Ok(None) => {}
-            Err((responder, _)) => responder.respond(Err(queue_full())),
-        }
-    }
-
-    fn queue(&self, pool: &Arc<Pool>, flow: Flow, task: Task) {
-        if !pool.is_full(flow) {
-            return pool.push(flow, task);
-        }
-
-        let error = queue_full();
-        match task {
-            Task::Job(job) => job.reject(error),
-            Task::List(range) => {
-                let waiters = self.coalescer.lock().take(&range);
-                for (responder, _) in waiters {
-                    responder.respond(Err(error.clone()));
-                }
-            }
-        }
+        pool.push(flow, Task::Job(job));
     }
 
     /// Queues `prefetch`, unless the readers are overloaded. The result completes when the prefetch
@@ -259,8 +224,7 @@ impl Readers {
         done
     }
 
-    /// Runs a short read for which a watch hub or a follower waits. Their number is bounded, so it
-    /// bypasses the queue limit.
+    /// Runs a short read for which a watch hub or a follower waits.
     pub fn read_urgently(&self, read: impl FnOnce() + Send + 'static) {
         let job = Job::Step(Box::new(|_| read()));
         self.prefetches.push(Flow { user: 0, client: 0, class: Class::Control }, Task::Job(job));
@@ -281,11 +245,13 @@ impl Readers {
         &self,
         scan: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
     ) -> Result<T, api::Error> {
-        if self.hashes.is_full(Flow::default()) {
-            return Err(queue_full());
-        }
-
-        run_step(&self.hashes, Flow::default(), scan).await
+        // A scan has no reservation, so the others wait where a cancellation removes them.
+        let turn = self.scan_turn.clone().lock_owned().await;
+        let step = run_step(&self.hashes, Flow::default(), move |yield_hook| {
+            let _turn = turn;
+            scan(yield_hook)
+        });
+        step.await
     }
 
     /// Runs `step`, which reads the next part of a database snapshot for a Snapshot RPC. Snapshots
@@ -310,24 +276,8 @@ async fn run_step<T: Send + 'static>(
         }
     }));
 
-    // Bypass the queue limit. The queue stays bounded, because each open RangeStream or
-    // Snapshot stream queues at most one job at a time.
     pool.push(flow, Task::Job(job));
     result.await.unwrap_or(Err(api::Error::Stopped))
-}
-
-/// Reports that a queue of requests is full, and returns the error for the client.
-pub fn queue_full() -> api::Error {
-    metrics::Limit::RequestQueue.report();
-    api::Error::RequestTooManyRequests
-}
-
-impl Job {
-    fn reject(self, error: api::Error) {
-        if let Job::Read { responder, .. } = self {
-            responder.respond(Err(error));
-        }
-    }
 }
 
 fn track_open_read<T>(read: impl FnOnce() -> T) -> T {

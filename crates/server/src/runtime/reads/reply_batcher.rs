@@ -12,7 +12,7 @@ use crate::runtime::observation::member_metrics::report_limit;
 use crate::runtime::observation::request_steps;
 use crate::runtime::state::request_tracker::Tracker;
 use crate::runtime::state::responder::{Responder, WorkerId, pair_bytes};
-use grpc::memory::{CallMemory, EXEMPT_BYTES, Purpose};
+use grpc::memory::{CallMemory, EXEMPT_BYTES};
 use member::Responder as _;
 use member::fair::{Class, FairQueue, Flow};
 use member::{Outcome, Principal, Request, Response, access, read};
@@ -130,12 +130,8 @@ impl ReplyBatcher {
 fn hold(response: Response, memory: Option<&CallMemory>) -> Outcome {
     // The network thread makes a second copy when it encodes the response.
     let bytes = 2 * pair_bytes(&response);
-    if let Some(memory) = memory
-        && bytes > EXEMPT_BYTES
-    {
-        memory.lock().hold(Purpose::Work, bytes).map_err(|_| api::Error::Timeout)?;
-    }
-    Ok(response)
+    let fits = bytes <= EXEMPT_BYTES || memory.is_none_or(|memory| memory.hold_result(bytes));
+    if fits { Ok(response) } else { Err(api::Error::Timeout) }
 }
 
 /// Holds back write responses while a network thread works off a backlog of watch events.
@@ -303,6 +299,7 @@ mod tests {
         let stream = Responder::RangeStream {
             out: oneshot::channel().0,
             flow: Flow::default(),
+            _memory: CallMemory::default(),
             tracker: None,
             worker: WorkerId(0),
         };

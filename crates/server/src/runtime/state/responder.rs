@@ -37,6 +37,7 @@ pub enum Responder {
         out: oneshot::Sender<Result<(Principal, Flow), api::Error>>,
         worker: WorkerId,
         flow: Flow,
+        _memory: CallMemory,
         tracker: Option<Box<Tracker>>,
     },
     /// A Snapshot stream. Receives the database snapshot, and the fields that all messages share.
@@ -225,7 +226,9 @@ impl member::Responder for Responder {
     /// Returns whether the client has canceled its call, or the call's deadline has passed.
     fn is_canceled(&self) -> bool {
         match self {
-            Responder::Unary { out, .. } => out.is_closed(),
+            Responder::Unary { out, memory, .. } => {
+                out.is_closed() || memory.as_ref().is_some_and(CallMemory::is_abandoned)
+            }
             Responder::RangeStream { out, .. } => out.is_closed(),
             Responder::Snapshot(out) => out.is_closed(),
             Responder::Backup(out) => out.is_closed(),

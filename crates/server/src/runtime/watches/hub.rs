@@ -533,7 +533,11 @@ impl Runner {
             if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
                 self.last_tick_ms = now_ms;
                 self.step(now_ms, Input::BacklogLimit(self.backlog_limit()), &mut effects);
-                self.step(now_ms, Input::OutboxLimit(self.outbox_limit()), &mut effects);
+                self.step(
+                    now_ms,
+                    Input::FreeMemory(self.handles.memory.free_bytes()),
+                    &mut effects,
+                );
                 self.step(now_ms, Input::Tick, &mut effects);
                 self.batcher.flush();
                 self.update_pending_events();
@@ -550,17 +554,6 @@ impl Runner {
     fn backlog_limit(&self) -> Option<usize> {
         let memory = &self.handles.memory;
         memory.is_short().then(|| memory.plan().queue() / self.queue.hubs)
-    }
-
-    /// Returns the bytes of new events that one stream may hold. It is a quarter of the backlog
-    /// limit, so that a few paused clients are not evicted once memory is short.
-    fn outbox_limit(&self) -> usize {
-        /// What Go etcd can hold: 128 responses, each of the largest request.
-        const GO_BYTES: usize = 192 << 20;
-
-        let memory = &self.handles.memory;
-        let share = memory.plan().queue() / self.queue.hubs / 4;
-        if memory.is_short() { 0 } else { share.min(GO_BYTES) }
     }
 
     /// Returns `first` and the messages that are queued behind it, with the previous values that
@@ -658,10 +651,8 @@ impl Runner {
         }
 
         // An outbox can be full by response count or by bytes, but only `Hub` tracks the bytes.
-        // Reaching the byte limit makes watchers unsynced, so any unsynced watcher means that an
-        // outbox may be full.
         let may_be_full =
-            |outbox: &Outbox| self.service.hub().has_unsynced() || outbox.outstanding >= OUTBOX_MAX;
+            |outbox: &Outbox| self.service.hub().is_behind() || outbox.outstanding >= OUTBOX_MAX;
         let is_blocked =
             self.waiting.iter().filter_map(|id| self.outboxes.get(id)).any(may_be_full);
         if is_blocked {

@@ -188,5 +188,6 @@ fn flush(store: &mut Store) -> Result<(), store::Error> {
 
     let Some(mut pending) = store.freeze() else { return Ok(()) };
     pending.run(&|_| ())?;
-    store.finish_flush(pending)
+    store.finish_flush(pending);
+    Ok(())
 }

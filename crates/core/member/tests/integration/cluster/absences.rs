@@ -306,3 +306,43 @@ fn segments_are_not_kept_on_a_disk_that_is_nearly_full() {
 
     assert!(cluster.wal_segments(1).len() <= MAX_WALS + 1);
 }
+
+/// Returns a cluster whose member 3 has missed many small overwrites, and which keeps few in memory.
+fn with_missed_overwrites(catchup_entries: u64) -> Cluster {
+    let log_retention = LogRetention::ExtraSegments;
+    let tuning = Tuning { max_log_bytes: 8 << 10, log_retention, ..Tuning::default() };
+    let mut cluster = Cluster::with_tuning(tuning, catchup_entries, &[]);
+    cluster.max_wals = 0;
+    for id in 1..=3 {
+        cluster.add(id, &[1, 2, 3]);
+    }
+    let leader = cluster.leader();
+    move_leader(&mut cluster, leader, 1);
+
+    cluster.isolated.insert(3);
+    send(&mut cluster, 1, 2000, |_| {
+        Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() })
+    });
+    cluster
+}
+
+#[test]
+fn many_small_entries_yield_to_one_snapshot_on_a_fast_link() {
+    assert_eq!(catch_up(&mut with_missed_overwrites(CATCHUP_ENTRIES)), 1);
+}
+
+#[test]
+fn many_small_entries_are_sent_within_the_catch_up_entries() {
+    assert_eq!(catch_up(&mut with_missed_overwrites(5000)), 0);
+}
+
+#[test]
+fn many_small_entries_are_sent_if_the_first_ones_take_long() {
+    let mut cluster = with_missed_overwrites(CATCHUP_ENTRIES);
+    cluster.isolated.clear();
+    cluster.filter = Box::new(|message| message.entries.len() < 2);
+    cluster.advance(1000);
+
+    cluster.filter = Box::new(|_| true);
+    assert_eq!(catch_up(&mut cluster), 0);
+}

@@ -293,7 +293,7 @@ impl Cluster {
             Output::Snapshot { responder, is_confirmed } => {
                 self.confirmations.insert(responder.request_id, is_confirmed);
             }
-            Output::ReadLog(job) => self.handle(id, Input::LogRead(Box::new(job.run()))),
+            Output::ReadLog(job) => node.workers.inbox.push(Input::LogRead(Box::new(job.run()))),
             Output::Forward(attempt) => node.forwards.push(attempt),
             Output::Audit(records) => node.audit_records.extend(records),
             Output::Removed => node.removed = true,

@@ -98,7 +98,7 @@ fn flush(store: &mut Store) {
 
     if let Some(mut job) = store.freeze_and_sweep(sweep) {
         job.run(&|_| ()).unwrap();
-        store.finish_flush(job).unwrap();
+        store.finish_flush(job);
     }
 }
 

@@ -11,13 +11,7 @@ const MESSAGE: HealthCheckResponse = HealthCheckResponse { status: 300 };
 const GOLDEN: &[u8] = b"\0\0\0\0\x03\x08\xac\x02";
 
 fn options(gzip: bool, cancellation: Cancellation) -> StreamOptions {
-    StreamOptions {
-        gzip,
-        cancellation,
-        _request_memory: Reservation::default(),
-        memory: CallMemory::default(),
-        call_metrics: None,
-    }
+    StreamOptions { gzip, cancellation, open: OpenCall::default(), call_metrics: None }
 }
 
 fn never() -> Cancellation {

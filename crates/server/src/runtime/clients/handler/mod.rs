@@ -12,7 +12,7 @@ use crate::runtime::access::auth::{self, AuthOutcome};
 use crate::runtime::clients::inspection::Inspector;
 use crate::runtime::clients::shared::Shared;
 use crate::runtime::observation::member_metrics;
-use crate::runtime::reads::readers::{Readers, queue_full};
+use crate::runtime::reads::readers::Readers;
 use crate::runtime::reads::reply_batcher::{self};
 use crate::runtime::reads::streams;
 use crate::runtime::state::inbox::Inbox;
@@ -100,7 +100,10 @@ impl Handler {
         match self.inbox.try_send_without_wake(Input::Call(call).into(), reserve) {
             Ok(true) => self.waker.notify_one(),
             Ok(false) => {}
-            Err(TrySendError::Full(message)) => message.reject(queue_full()),
+            Err(TrySendError::Full(message)) => {
+                metrics::Limit::RequestQueue.report();
+                message.reject(api::Error::RequestTooManyRequests);
+            }
             Err(TrySendError::Disconnected(message)) => message.reject(api::Error::Stopped),
         }
     }
@@ -371,7 +374,13 @@ impl grpc::MemberApi for Handler {
         let memory = caller.memory.clone().unwrap_or_default();
         let (out, admitted) = oneshot::channel();
         let flow = Flow { user: 0, client: caller.connection, class: Class::Read };
-        let responder = Responder::RangeStream { out, worker: self.worker, flow, tracker: None };
+        let responder = Responder::RangeStream {
+            out,
+            worker: self.worker,
+            flow,
+            _memory: memory.clone(),
+            tracker: None,
+        };
         self.admit(caller, responder, Request::Range(request.clone()));
 
         streams::range(
