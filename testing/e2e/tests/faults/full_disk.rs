@@ -178,11 +178,11 @@ impl Fixture {
     }
 }
 
-/// The puts fit beside three WAL segments and the reserve, but not if each counts twice.
+/// The puts fit beside the WAL and the reserve, but not if each counts twice.
 #[tokio::test]
 async fn burst_that_fits_on_the_disk_is_accepted() {
     let dir = TempDir::new("burst");
-    let Some(_disk) = SmallDisk::mount(&dir.join("disk"), 400 << 20) else { return };
+    let Some(_disk) = SmallDisk::mount(&dir.join("disk"), 360 << 20) else { return };
     let server = Launch::new(&oxetcd_binary(), &dir.join("disk").join("data")).start();
 
     let mut puts = tokio::task::JoinSet::new();

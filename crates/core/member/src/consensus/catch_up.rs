@@ -5,7 +5,7 @@
 //! message's worth at a time when the follower is ready for it.
 //!
 //! Applying many small entries takes longer than installing a database snapshot, unless the link is
-//! slow. The first entries therefore serve as a [`Trial`] of the link.
+//! slow. The first messages are therefore sent one at a time, as a [`Trial`] of the link.
 //!
 //! If the WAL cannot supply an entry, the log is compacted past it, so that raft sends a database
 //! snapshot instead.
@@ -23,8 +23,8 @@ const READ_BYTES: usize = 1 << 20;
 /// Number of consecutive failed reads after which the leader gives up. One may be a passing error,
 /// and a database snapshot is expensive.
 const FAILURES_MAX: u32 = 3;
-/// Bytes of entries that show the speed of a link. They take longer than a round trip and a sync.
-const TRIAL_BYTES: usize = 4 << 20;
+/// Number of messages that may show a fast link. TCP's slow start or a slow sync can delay the first.
+const TRIAL_MESSAGES: u32 = 4;
 /// A follower's time to apply an entry, and to install a record and a byte of a database snapshot,
 /// in seconds. Only their ratios matter on a fast link, and those vary little between machines.
 const APPLY_SECONDS: f64 = 5e-6;
@@ -81,11 +81,12 @@ impl CatchUp {
     }
 }
 
-/// The first entries for a follower, after which it may get a database snapshot instead.
-#[derive(Clone, Copy, Debug)]
+/// The first messages for a follower, after which it may get a database snapshot instead.
+#[derive(Clone, Copy, Debug, Default)]
 struct Trial {
-    since_ms: u64,
-    sent_bytes: usize,
+    messages: u32,
+    /// When the last message was sent and its size in bytes, until it is acknowledged or lost.
+    in_flight: Option<(u64, usize)>,
 }
 
 #[derive(Debug, Default)]
@@ -128,30 +129,29 @@ impl<T> Member<T> {
     /// Advances the trial of a follower that needs the entries from `next`. Returns whether to send
     /// more of them now.
     fn continues_with_entries(&mut self, id: MemberId, next: LogIndex) -> bool {
-        let new = || Follower {
-            trial: Some(Trial { since_ms: self.now_ms, sent_bytes: 0 }),
-            ..Follower::default()
-        };
+        let new = || Follower { trial: Some(Trial::default()), ..Follower::default() };
         let follower = self.catch_up.followers.entry(id).or_insert_with(new);
-        let Some(trial) = &mut follower.trial else { return true };
-        if next < follower.next {
-            // The entries were lost, and show nothing about the link.
-            trial.sent_bytes = 0;
+        let is_lost = next < follower.next;
+        let Some(trial) = follower.trial else { return true };
+
+        let mut prefers_snapshot = false;
+        let may_prefer_snapshot = self.is_snapshot_sooner(next, 0.0);
+        if may_prefer_snapshot
+            && !is_lost
+            && let Some((sent_ms, bytes)) = trial.in_flight
+        {
+            if self.raft.progress_of(id).is_some_and(|progress| progress.match_index + 1 < next) {
+                return false;
+            }
+
+            // This includes a round trip and a sync, so the link is at least that fast.
+            let seconds_per_byte = (self.now_ms - sent_ms) as f64 / 1e3 / bytes as f64;
+            prefers_snapshot = self.is_snapshot_sooner(next, seconds_per_byte);
         }
-        let trial = *trial;
 
-        // Until the follower has acknowledged the whole trial, this overestimates the link.
-        let trial_bytes = TRIAL_BYTES.min(self.config.tuning.max_log_bytes);
-        let seconds_per_byte = (self.now_ms - trial.since_ms) as f64 / 1e3 / trial_bytes as f64;
-        let prefers_snapshot = self.is_snapshot_sooner(next, seconds_per_byte);
-
-        let is_sent = trial.sent_bytes >= trial_bytes;
-        let is_acknowledged = self.raft.progress_of(id).is_some_and(|p| p.match_index + 1 == next);
-        if prefers_snapshot && !(is_sent && is_acknowledged) {
-            return !is_sent;
-        }
-
-        self.catch_up.followers.entry(id).or_default().trial = None;
+        let goes_on = may_prefer_snapshot && !prefers_snapshot && trial.messages < TRIAL_MESSAGES;
+        self.catch_up.followers.entry(id).or_default().trial =
+            goes_on.then_some(Trial { in_flight: None, ..trial });
         if prefers_snapshot {
             self.raft.send_snapshot(id);
         }
@@ -213,7 +213,9 @@ impl<T> Member<T> {
             Ok(Found { entries, start, end }) => {
                 state.next = first_index + entries.len() as u64;
                 if let Some(trial) = &mut state.trial {
-                    trial.sent_bytes += entries.iter().map(Entry::encoded_len).sum::<usize>();
+                    let bytes = entries.iter().map(Entry::encoded_len).sum();
+                    trial.messages += 1;
+                    trial.in_flight = Some((self.now_ms, bytes));
                 }
 
                 self.catch_up.bookmarks.insert(first_index, start);

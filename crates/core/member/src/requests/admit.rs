@@ -263,7 +263,9 @@ impl<T> Member<T> {
     /// Delays further writes while a worst case could fill the disk or the quota, so that it never
     /// rejects one.
     pub(crate) fn stall_behind_estimates(&mut self) {
-        if self.is_space_uncertain() || self.may_copies_fill_quota() {
+        if self.is_space_uncertain() {
+            self.backpressure.count_unwritten(usize::MAX);
+        } else if self.may_copies_fill_quota() {
             self.backpressure.stall();
         }
     }

@@ -175,7 +175,8 @@ impl<T> Member<T> {
 
         self.space.available = available;
         self.space.backend_capacity = len.saturating_add(usable);
-        self.space.backend_has_space = !self.writer.is_disk_full() && self.backend_fits(0);
+        self.space.backend_has_space =
+            !self.writer.is_disk_full() && (self.backend_fits(0) || self.may_flush_make_space());
     }
 
     /// Returns whether the disk has space for a request that adds `bytes` of data.
@@ -193,12 +194,19 @@ impl<T> Member<T> {
     /// Returns whether only the estimate for the writes that are not in pages yet could reject the
     /// next one. Their real size is known after the flush.
     pub(crate) fn is_space_uncertain(&self) -> bool {
-        let request_bytes = self.config.max_request_bytes;
-        let estimated_bytes = self.apply.status().new_bytes + self.uncommitted_bytes();
-        estimated_bytes > request_bytes
-            && self.decides_on_space()
+        !self.backend_fits(self.config.max_request_bytes as u64)
             && self.space.has_space()
-            && !self.backend_fits(request_bytes as u64)
+            && self.may_flush_make_space()
+    }
+
+    /// Returns whether many writes await their flush, and fit if they fill their pages.
+    fn may_flush_make_space(&self) -> bool {
+        let status = self.apply.status();
+        let unapplied = self.uncommitted_bytes();
+        let needed = status.size_in_use as u64 + unapplied as u64 + status.reserve_bytes;
+        status.new_bytes + unapplied > self.config.max_request_bytes
+            && needed <= self.space.backend_capacity
+            && self.decides_on_space()
     }
 
     /// The leader decides for a follower's writes, which the other disks may have room for.

@@ -248,8 +248,8 @@ impl<M: MemberApi> ActiveCall<M> {
         // Account for the request's time and memory.
         let bytes = message.len();
         self.yield_after(bytes);
-        let footprint = bytes + decoded_footprint(self.method.name, &message) + caller.token_len();
-        self.messages.hold(footprint)?;
+        let footprint = decoded_footprint(self.method.name, &message) + caller.token_len();
+        self.messages.hold(reader::with_copies(bytes) + footprint)?;
         let open = self.open.as_ref().expect("a call is started only once");
         open.keep_request(self.messages.take_reservation());
         self.log_record.set_request(&message);

@@ -18,7 +18,7 @@ use tokio::time::{Instant, Sleep, sleep};
 const UPLOAD_BYTES: usize = 32 << 10;
 const UPLOAD_TIME: Duration = Duration::from_millis(100);
 /// Time without an upload after which a connection gives up its slot, if none is free.
-const IDLE_TIME: Duration = Duration::from_secs(2);
+const IDLE_TIME: Duration = Duration::from_millis(500);
 
 /// Number of connections that have a slot.
 static GROWING: AtomicUsize = AtomicUsize::new(0);

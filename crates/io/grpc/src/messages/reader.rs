@@ -52,6 +52,12 @@ pub(crate) struct MessageReader<B = RequestBody> {
     meter: Option<RequestMeter>,
 }
 
+/// Returns `bytes` of a request plus its copies in the log entry, the WAL and the backend. The write
+/// path has its own memory for those of requests up to the default size.
+pub(crate) fn with_copies(bytes: usize) -> usize {
+    bytes + 3 * bytes.saturating_sub(4 << 20)
+}
+
 /// Received bytes that have not been returned as a message yet.
 enum ReadBuffer {
     /// The remainder of a single frame, which may be empty.
@@ -118,7 +124,7 @@ where
             let message_len = message.as_ref().map_or(0, Bytes::len);
             let held = retained + message_len + self.buffer.bytes().len();
             let purpose = if message.is_some() { Purpose::State } else { Purpose::Transit };
-            self.reservation.hold(purpose, held).map_err(ReadError::Rejected)?;
+            self.reservation.hold(purpose, with_copies(held)).map_err(ReadError::Rejected)?;
 
             if let Some(message) = message {
                 self.owner().set_busy();

@@ -65,7 +65,9 @@ impl ValueReader {
     /// Fails if the value is too large or the memory budget is exhausted.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            self.reservation.hold(Purpose::Transit, self.buffer.len())?;
+            // A value that cannot be converted is refused before all of it has been read.
+            let unscanned = self.buffer.len() - self.scanner.pos;
+            self.reservation.hold(Purpose::Transit, self.footprint + unscanned)?;
 
             let start = self.scanner.pos;
             let end = self.scanner.scan(&self.buffer);

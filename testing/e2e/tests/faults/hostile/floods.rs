@@ -14,11 +14,13 @@ use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
 use prost::Message as _;
+use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
 const LIMIT: &str = "--memory-limit=256MiB";
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 const LEASE: i64 = 7;
+const TOO_LARGE: &str = "the request needs more memory than the server has";
 
 fn start(dir: &TempDir, limit: &str) -> Server {
     Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[limit]).start()
@@ -268,8 +270,6 @@ async fn paused_watcher_keeps_its_connection_when_memory_runs_out() {
 
 #[tokio::test]
 async fn request_that_an_idle_member_cannot_decode_is_too_large() {
-    const TOO_LARGE: &str = "the request needs more memory than the server has";
-
     let dir = TempDir::new("too-large");
     let server = start(&dir, "--memory-limit=128MiB");
     let client = Wire::connect(&server.client_url()).await;
@@ -320,4 +320,31 @@ async fn floods_and_a_resize_cause_no_oom_kill() {
         assert_eq!(group.oom_kills(), 0);
         assert_serves(&server, "the floods").await;
     }
+}
+
+#[tokio::test]
+async fn value_that_an_idle_member_cannot_write_is_too_large() {
+    let dir = TempDir::new("large-value");
+    let flags = ["--memory-limit=128MiB", "--max-request-bytes=200000000"];
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&flags).start();
+    let address = server.client_address();
+    let value = "v".repeat(60_000_000);
+
+    let put = request::put("k", &value).encode_to_vec();
+    let body = super::message(0, put.len() as u32, &put);
+    let headers = [("content-type", "application/grpc")];
+    let response = oxetcd_e2e::http::post(&address, request::PUT, &headers, body.into()).await;
+    assert!(format!("{response:?}").replace("%20", " ").contains(TOO_LARGE), "{response:?}");
+
+    // The member responds and closes the connection before it has read everything.
+    let json = format!(r#"{{"key":"aw==","value":"{value}"}}"#);
+    let post = format!("POST /v3/kv/put HTTP/1.0\r\nContent-Length: {}\r\n\r\n{json}", json.len());
+    let mut connection = std::net::TcpStream::connect(&address).unwrap();
+    let mut response = Vec::new();
+    let _ = connection.write_all(post.as_bytes());
+    let _ = connection.read_to_end(&mut response);
+    let response = String::from_utf8_lossy(&response);
+    assert!(response.contains(TOO_LARGE), "{response}");
+
+    assert!(peak_mib(&server) < 128, "{} MiB", peak_mib(&server));
 }

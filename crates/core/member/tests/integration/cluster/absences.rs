@@ -340,9 +340,17 @@ fn many_small_entries_are_sent_within_the_catch_up_entries() {
 fn many_small_entries_are_sent_if_the_first_ones_take_long() {
     let mut cluster = with_missed_overwrites(CATCHUP_ENTRIES);
     cluster.isolated.clear();
-    cluster.filter = Box::new(|message| message.entries.len() < 2);
-    cluster.advance(1000);
 
-    cluster.filter = Box::new(|_| true);
+    // Each acknowledgment takes a tick.
+    cluster.stalled.insert(3);
+    for _ in 0..10 {
+        cluster.advance(TICK_MS);
+        cluster.stalled.clear();
+        let acknowledgments = cluster.step(3);
+        cluster.stalled.insert(3);
+        cluster.delayed.extend(acknowledgments.into_iter().map(|message| (0, message)));
+    }
+
+    cluster.stalled.clear();
     assert_eq!(catch_up(&mut cluster), 0);
 }
