@@ -178,24 +178,6 @@ impl Fixture {
     }
 }
 
-/// The puts fit beside the WAL and the reserve, but not if each counts twice.
-#[tokio::test]
-async fn burst_that_fits_on_the_disk_is_accepted() {
-    let dir = TempDir::new("burst");
-    let Some(_disk) = SmallDisk::mount(&dir.join("disk"), 360 << 20) else { return };
-    let server = Launch::new(&oxetcd_binary(), &dir.join("disk").join("data")).start();
-
-    let mut puts = tokio::task::JoinSet::new();
-    for n in 0..100 {
-        let client = Wire::lazy(&server.client_url(), RPC_TIMEOUT);
-        let put = request::put(&format!("k{n}"), &"v".repeat(1_000_000));
-        puts.spawn(async move { client.unary::<_, pb::PutResponse>(request::PUT, &put).await });
-    }
-
-    let errors = Vec::from_iter(puts.join_all().await.into_iter().filter_map(Result::err));
-    assert!(errors.is_empty(), "{} puts failed: {}", errors.len(), errors[0]);
-}
-
 #[tokio::test]
 async fn member_survives_full_disk_until_wal_is_exhausted() {
     oxetcd_e2e::long_test!();

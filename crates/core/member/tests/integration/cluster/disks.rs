@@ -550,3 +550,35 @@ fn small_wal_stops_promising_space_that_another_program_has_taken() {
     disk.inject(Fault::Full(0));
     assert!(writer.sync().unwrap().free_bytes < allocated);
 }
+
+#[test]
+fn burst_of_puts_fills_the_disk_as_far_as_single_ones() {
+    let accepted = |burst: usize| {
+        let mut cluster = Cluster::new(&[1]);
+        let leader = cluster.leader();
+        cluster.node(leader).disk.inject(Fault::Full(40 << 20));
+        cluster.advance(TICK_MS);
+
+        let value = bytes::Bytes::from(vec![7; 1_000_000]);
+        let mut ids = Vec::new();
+        for n in 1..=30 {
+            let key = format!("k{n}").into();
+            let put = pb::PutRequest { key, value: value.clone(), ..Default::default() };
+            ids.push(cluster.submit(leader, Request::Put(put)));
+            cluster.advance(TICK_MS);
+            if n % burst == 0 {
+                for _ in 0..burst {
+                    cluster.run_jobs();
+                    cluster.advance(TICK_MS);
+                }
+            }
+        }
+        ids.iter().filter(|id| cluster.responses[id].is_ok()).count()
+    };
+
+    let (in_turn, at_once) = (accepted(1), accepted(30));
+    assert!(
+        (10..30).contains(&in_turn) && at_once + 1 >= in_turn,
+        "{in_turn} in turn, {at_once} at once"
+    );
+}
