@@ -23,7 +23,7 @@ const READ_BYTES: usize = 1 << 20;
 /// Number of consecutive failed reads after which the leader gives up. One may be a passing error,
 /// and a database snapshot is expensive.
 const FAILURES_MAX: u32 = 3;
-/// Number of messages that may show a fast link. TCP's slow start or a slow sync can delay the first.
+/// Number of messages that may show a fast link. TCP's slow start can delay the first ones.
 const TRIAL_MESSAGES: u32 = 4;
 /// A follower's time to apply an entry, and to install a record and a byte of a database snapshot,
 /// in seconds. Only their ratios matter on a fast link, and those vary little between machines.

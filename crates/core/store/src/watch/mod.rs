@@ -18,7 +18,7 @@
 //!   revision order. The events of one revision are never split unless it requested fragments.
 //!   `next` is the first revision that it has not received.
 //! * Watchers never block a write. If an outbox is full, new events are held while memory allows.
-//!   After that, the watcher resumes from history. If the hub's input queue is full, the hub sees a gap.
+//!   After that, the watcher resumes from history. If its input queue is full, the hub sees a gap.
 //! * The `created` response precedes all events of a watcher, and nothing follows its cancellation.
 //! * A progress notification never exceeds what the stream's earlier responses have covered, and is
 //!   never below a watcher's start revision.

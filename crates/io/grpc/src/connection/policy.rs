@@ -73,8 +73,8 @@ const CHARGE_STEP: usize = 32 << 10;
 /// Without yielding, h2 reads all available input before it hands out the first request, and until
 /// then keeps even the streams that the client has reset.
 const BURST_MAX: usize = 8 << 20;
-/// Weight of a byte of DATA in a burst, so that 32 KiB end one. No reservation covers DATA until its
-/// call has taken it from h2, and all connections may be read before any call runs.
+/// Weight of a byte of DATA in a burst, so that 32 KiB end one. No reservation covers DATA until
+/// its call has taken it from h2, and all connections may be read before any call runs.
 const DATA_WEIGHT: usize = BURST_MAX / (32 << 10);
 
 /// A client connection with keepalive enforcement, memory accounting and graceful closing.

@@ -52,8 +52,8 @@ pub(crate) struct MessageReader<B = RequestBody> {
     meter: Option<RequestMeter>,
 }
 
-/// Returns `bytes` of a request plus its copies in the log entry, the WAL and the backend. The write
-/// path has its own memory for those of requests up to the default size.
+/// Returns `bytes` of a request plus its copies in the log entry, the WAL and the backend. The
+/// write path has its own memory for those of requests up to the default size.
 pub(crate) fn with_copies(bytes: usize) -> usize {
     bytes + 3 * bytes.saturating_sub(4 << 20)
 }

@@ -217,8 +217,8 @@ async fn new_streams_are_admitted_beside_running_reads() {
     assert!(peak_mib(&server) < 256);
 }
 
-/// Writes `values` of 500 kB while a watcher does not read, and compacts them if `compacts`. Returns
-/// the number of events that the watcher then gets.
+/// Writes `values` of 500 kB while a watcher does not read, and compacts them if `compacts`.
+/// Returns the number of events that the watcher then gets.
 async fn events_after_a_pause(limit: &str, values: usize, compacts: bool) -> usize {
     let dir = TempDir::new("paused-watcher");
     let server = start(&dir, limit);

@@ -307,7 +307,7 @@ fn segments_are_not_kept_on_a_disk_that_is_nearly_full() {
     assert!(cluster.wal_segments(1).len() <= MAX_WALS + 1);
 }
 
-/// Returns a cluster whose member 3 has missed many small overwrites, and which keeps few in memory.
+/// Returns a cluster whose member 3 has missed many small overwrites. Few are in memory.
 fn with_missed_overwrites(catchup_entries: u64) -> Cluster {
     let log_retention = LogRetention::ExtraSegments;
     let tuning = Tuning { max_log_bytes: 8 << 10, log_retention, ..Tuning::default() };

@@ -576,7 +576,8 @@ fn burst_of_puts_fills_the_disk_as_far_as_single_ones() {
         ids.iter().filter(|id| cluster.responses[id].is_ok()).count()
     };
 
-    let (in_turn, at_once) = (accepted(1), accepted(30));
+    let in_turn = accepted(1);
+    let at_once = accepted(30);
     assert!(
         (10..30).contains(&in_turn) && at_once + 1 >= in_turn,
         "{in_turn} in turn, {at_once} at once"
