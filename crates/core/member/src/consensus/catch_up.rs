@@ -30,6 +30,8 @@ const TRIAL_MESSAGES: u32 = 4;
 const APPLY_SECONDS: f64 = 5e-6;
 const INSTALL_RECORD_SECONDS: f64 = 0.5e-6;
 const INSTALL_BYTE_SECONDS: f64 = 3e-9;
+/// Time for the flush and the syncs that even the smallest database snapshot needs, in seconds.
+const SNAPSHOT_SECONDS: f64 = 0.02;
 /// How many times as fast a database snapshot must seem, because these times are estimates.
 const SNAPSHOT_ADVANTAGE: f64 = 1.5;
 
@@ -170,7 +172,8 @@ impl<T> Member<T> {
 
         // The entries are no larger than the database, so only their apply can make them slower.
         let by_entries = entries as f64 * APPLY_SECONDS;
-        let by_snapshot = self.db_bytes() as f64 * (seconds_per_byte + INSTALL_BYTE_SECONDS)
+        let by_snapshot = SNAPSHOT_SECONDS
+            + self.db_bytes() as f64 * (seconds_per_byte + INSTALL_BYTE_SECONDS)
             + self.applied.record_count() as f64 * INSTALL_RECORD_SECONDS;
         SNAPSHOT_ADVANTAGE * by_snapshot < by_entries
     }

@@ -320,7 +320,7 @@ fn with_missed_overwrites(catchup_entries: u64) -> Cluster {
     move_leader(&mut cluster, leader, 1);
 
     cluster.isolated.insert(3);
-    send(&mut cluster, 1, 2000, |_| {
+    send(&mut cluster, 1, 10_000, |_| {
         Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() })
     });
     cluster
@@ -333,7 +333,7 @@ fn many_small_entries_yield_to_one_snapshot_on_a_fast_link() {
 
 #[test]
 fn many_small_entries_are_sent_within_the_catch_up_entries() {
-    assert_eq!(catch_up(&mut with_missed_overwrites(5000)), 0);
+    assert_eq!(catch_up(&mut with_missed_overwrites(20_000)), 0);
 }
 
 #[test]
