@@ -264,7 +264,7 @@ impl<T> Member<T> {
     /// rejects one.
     pub(crate) fn stall_behind_estimates(&mut self) {
         if self.is_space_uncertain() {
-            self.backpressure.count_unwritten(usize::MAX);
+            self.backpressure.block();
         } else if self.may_copies_fill_quota() {
             self.backpressure.stall();
         }

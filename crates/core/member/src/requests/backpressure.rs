@@ -158,6 +158,12 @@ impl<C> Backpressure<C> {
         self.byte_budget = 0;
     }
 
+    /// Like [`Backpressure::stall`], but a stuck queue does not proceed before its writes time out.
+    pub fn block(&mut self) {
+        self.byte_budget = 0;
+        self.memory_budget = 0;
+    }
+
     /// Records how long the WAL took to sync a batch.
     pub fn on_synced(&mut self, duration_ms: u64) {
         self.sync_ms = duration_ms;
